@@ -40,6 +40,7 @@ from dask_dml._partitions.blocks.parties.access import access_error
 from dask_dml._partitions.blocks.parties.masked_sums import add_at_parties
 from dask_dml._partitions.blocks.parties.results import PartyArray, Placement, refuse_party_results
 from dask_dml._partitions.collections.base_dataset import BaseDataset, Parties
+from dask_dml._partitions.collections.coded_array import CodedArray, get_group_sizes
 from dask_dml._partitions.collections.column_sums import ColumnSum
 from dask_dml._partitions.collections.compute import compute_sum, compute_tasks, to_parts
 from dask_dml._partitions.collections.conversion import (
@@ -53,7 +54,6 @@ from dask_dml._partitions.collections.conversion import (
 from dask_dml._partitions.collections.dask_arrays import (
     WRAPPER_ADVICE,
     align_row_chunks,
-    get_origin,
     is_federated,
     join_chunks,
     map_row_blocks,
@@ -208,7 +208,8 @@ class RowFunction:
         if isinstance(self.apply, ColumnSum):
             return self.apply.map(X, self.dtype, self.row_shape)
         whole = with_whole_samples(X)
-        return map_row_blocks(self.apply, whole, self.dtype, self.row_shape)
+        mapped = map_row_blocks(self.apply, whole, self.dtype, self.row_shape)
+        return CodedArray.wrap(mapped, self.group_sizes)
 
     def map_frame(self, X: dd.DataFrame | EncodedRows) -> da.Array:
         """Apply the function lazily to each partition, so that the result keeps their index."""
@@ -253,7 +254,7 @@ class _Container(Generic[Values_co]):
     @property
     def group_sizes(self) -> tuple[int, ...]:
         """The ``sizes`` of the blocks if they are `CategoricalBlock` objects; see `Rows`."""
-        return ()
+        return get_group_sizes(self.collection)
 
     @property
     def is_joined(self) -> bool:
@@ -420,10 +421,6 @@ class Lazy(_Container[Values_co]):
         """The float type of the features: float32 for float32 input, and otherwise float64."""
         return as_float_type(self.collection.dtype)
 
-    @property
-    def group_sizes(self) -> tuple[int, ...]:
-        return get_origin(self.values).group_sizes if isinstance(self.values, da.Array) else ()
-
     def features(self, estimator: object = None) -> da.Array:
         """Return the numeric features, as a Dask array that any worker may compute."""
         self.require_poolable("this function" if estimator is None else type(estimator).__name__)
@@ -432,10 +429,10 @@ class Lazy(_Container[Values_co]):
     def map(self, function: RowFunction) -> da.Array:
         """Apply a function to the numeric features of whole rows; see `Rows.map`."""
         mapped = function.map_array(self.features(function.estimator))
-        has_origin = self.names or self.origin is not None or function.group_sizes
+        has_origin = self.names or self.origin is not None
         if function.name_features is None or not (function.row_shape and has_origin):
             return mapped
-        return with_origin(mapped, function.name_features(), self.origin, function.group_sizes)
+        return with_origin(mapped, function.name_features(), self.origin)
 
     def map_raw(self, function: Callable[[Any], BlockMatrix], empty: NDArray[Any]) -> da.Array:
         """Apply a function to blocks or partitions as they are; ``empty`` is like its result."""
@@ -474,7 +471,7 @@ class Lazy(_Container[Values_co]):
         """Return a Dask collection like this one, made of copies of its `parts_to_cache`."""
         like = self.collection
         array = join_chunks(parts.ravel().tolist(), fill_masked, like.chunks, like._meta)
-        return with_known_chunks(array)[0]
+        return CodedArray.wrap(with_known_chunks(array)[0], self.group_sizes)
 
     def to_arrays(self, **columns: object) -> dict[str, da.Array]:
         """Convert the features ("X") and columns such as y to Dask arrays that share reads."""
@@ -640,10 +637,6 @@ class Stored(Lazy[DatasetT]):
         names = self.values.feature_names
         return None if names == default_names(len(names)) else list(names)
 
-    @property
-    def group_sizes(self) -> tuple[int, ...]:
-        return self.values._group_sizes
-
     def join(self, blocks: list[object]) -> object:
         return as_standard(join_blocks(blocks), self.names)
 
@@ -675,7 +668,7 @@ class PartyRows(Stored[JoinedRows]):
         if function.name_features is None or not function.row_shape:
             return placement.pin(mapped)
         names = list(map(str, function.name_features())) if self.names else None
-        return self.values.with_features(mapped, placement, names, function.group_sizes)
+        return self.values.with_features(mapped, placement, names)
 
 
 class PartyColumns(Stored[OwnedDataset]):

@@ -20,10 +20,10 @@ from dask_dml._compat.sklearn import enable_set_output, get_frame_adapters, get_
 from dask_dml._compat.stdlib import ordering_catchers
 from dask_dml._numerics.matrix.categorical import CategoricalBlock
 from dask_dml._numerics.matrix.operations import as_dense
+from dask_dml._partitions.collections.coded_array import CodedArray
 from dask_dml._partitions.collections.conversion import is_any_frame, is_frame
 from dask_dml._partitions.collections.dask_arrays import (
     densify,
-    get_origin,
     known_lengths,
 )
 from dask_dml._partitions.collections.dask_frames import (
@@ -146,7 +146,7 @@ def _to_frame(output: object, X: object, library: str, names: Iterable[Hashable]
     if isinstance(output, da.Array):
         from dask_dml._compat.dask import frame_of_array, keep_objects, mark_features
 
-        dense = densify(output) if get_origin(output).group_sizes else output
+        dense = densify(output) if isinstance(output, CodedArray) else output
         frame = keep_objects(frame_of_array(dense, names))
         return mark_features(frame, known_lengths(output), get_dataset(output))
     rows: Any = output

@@ -50,7 +50,7 @@ from typing import Any, ClassVar, Self
 
 import numpy as np
 import pandas as pd
-from numpy.typing import DTypeLike, NDArray
+from numpy.typing import ArrayLike, DTypeLike, NDArray
 from scipy.sparse import issparse
 from sklearn.base import BaseEstimator, OneToOneFeatureMixin
 from sklearn.utils.metaestimators import available_if
@@ -94,7 +94,7 @@ from dask_dml.preprocessing._input import (
     open_input,
     open_like_training,
 )
-from dask_dml.preprocessing._numbers import map_numbers
+from dask_dml.preprocessing._numbers import count_features, map_numbers
 
 
 def _is_empty_table(X: Any) -> bool:
@@ -238,8 +238,8 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         if isinstance(self, OneToOneFeatureMixin) and rows.coordinates:
             check_coordinates(self, X)
         if self._n_one_hot:
-            restore_rows = self._for_numbers()._restore_rows
-            restored = map_numbers(rows, restore_rows, self, input_names, self._check_output_width)
+            self._check_output_width(count_features(rows))
+            restored = map_numbers(rows, self._for_numbers()._restore_rows, self, input_names)
             return like_rows(restored, X, self, input_names)
         if not rows.is_lazy:
             return like_rows(super().inverse_transform(rows.X), X, self, input_names)
@@ -283,11 +283,11 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         """Return a copy that takes the features that do not pass through; see `select_numbers`."""
         return narrow(self, np.arange(max(self.n_features_in_ - self._n_one_hot, 1)))
 
-    def _adopt(self, fitted: Self, n_numbers: int, n_one_hot: int, names: list[str] | None) -> None:
+    def _adopt(
+        self, fitted: Self, n_one_hot: int, n_features: int, names: ArrayLike | None
+    ) -> None:
         """Take the attributes of a copy that was fitted on the numbers, and pad them."""
-        self.__dict__.update(
-            vars(fitted), n_features_in_=n_numbers + n_one_hot, _n_one_hot=n_one_hot
-        )
+        self.__dict__.update(vars(fitted), _n_one_hot=n_one_hot, n_features_in_=n_features)
         self.__dict__.pop("feature_names_in_", None)
         if names is not None:
             self.feature_names_in_ = np.array(names, object)
@@ -295,20 +295,7 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
             values = getattr(self, name)
             if np.ndim(values):  # It may be None, or one number for all columns.
                 padding = np.full(n_one_hot, neutral, values.dtype)
-                setattr(self, name, np.concatenate([values[:n_numbers], padding]))
-
-    def _check_names(self, names: list[str] | None) -> None:
-        """Compare the names of the features with those in `fit`, as scikit-learn does."""
-        if hasattr(self, "feature_names_in_") and names != self.feature_names_in_.tolist():
-            table = pd.DataFrame(columns=names)
-            validate_data(self, table, reset=False, skip_check_array=True, ensure_2d=False)
-
-    def _check_input_width(self, n_columns: int) -> None:
-        if n_columns != self.n_features_in_:
-            raise DataError(
-                f"X has {n_columns} features, but {type(self).__name__} is expecting "
-                f"{self.n_features_in_} features as input: give it the columns it was fitted on"
-            )
+                setattr(self, name, np.concatenate([values[: n_features - n_one_hot], padding]))
 
     def _name_training(self, X: object) -> object:
         return X if self._count_one_hot(X) else name_features(X)

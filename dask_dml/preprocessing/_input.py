@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from copy import copy
 from dataclasses import dataclass
@@ -14,7 +15,6 @@ import pandas as pd
 from numpy.typing import NDArray
 from scipy.sparse import issparse
 from sklearn.base import BaseEstimator
-from sklearn.utils.validation import validate_data
 
 from dask_dml._compat.sklearn import with_default_output
 from dask_dml._engine.query import Block
@@ -24,16 +24,14 @@ from dask_dml._inputs.raw_input import read_like_training
 from dask_dml._inputs.rows import Rows, get_parties, open_rows
 from dask_dml._inputs.transformer_input import (
     ArrayInput,
-    Converter,
     FrameInput,
     MemoryInput,
     PandasInput,
     TransformerInput,
     reject_options,
-    transform_block,
 )
 from dask_dml._numerics.matrix.categorical import expand_codes
-from dask_dml._numerics.matrix.operations import BlockMatrix, as_dense
+from dask_dml._numerics.matrix.operations import BlockMatrix
 from dask_dml._partitions.collections.base_dataset import BaseDataset
 from dask_dml._partitions.collections.chunking import BLOCK_BYTES
 from dask_dml._partitions.collections.compute import current_workers
@@ -59,17 +57,22 @@ from dask_dml._partitions.collections.dask_frames import (
 from dask_dml._partitions.collections.integer_features import widen_integers
 from dask_dml._partitions.values.dtypes import is_numpy_number
 from dask_dml._runtime.party_sums import open_party_sums
-from dask_dml._runtime.runtime import default_runtime
-from dask_dml._storage.parties.federated_dataset import JoinedRows, TransformedRows
+from dask_dml._storage.parties.federated_dataset import JoinedRows
 from dask_dml._tables.block_statistics import count_sample_rows
 from dask_dml._tables.encoding.encoders import NamedBlock
 from dask_dml._tables.encoding.surrogate import SurrogateSample
 from dask_dml._tables.readers.read_frame import are_table_files, open_for_model
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.preprocessing._column_chunks import WideInput
-from dask_dml.preprocessing._numbers import map_numbers, select_numbers
+from dask_dml.preprocessing._numbers import (
+    check_features,
+    count_features,
+    map_numbers,
+    select_numbers,
+)
 
 _ASSUMED_PARTITION_ROWS = 10_000  # if no step has counted them
+_DENSE_COPIES = 2  # scikit-learn copies a dense block, and adds its result.
 
 
 def open_input(step: BaseEstimator, X: object) -> TransformerInput:
@@ -80,13 +83,13 @@ def open_input(step: BaseEstimator, X: object) -> TransformerInput:
     if not (rows.has_party_rows and step._learns_from_sums):
         rows.require_poolable(type(step).__name__)
     if step._n_one_hot:
-        return OneHotInput(rows)
+        return BlockInput(rows)
+    _check_dense_blocks_fit(step, rows)
     if rows.is_pinned:
         return PartyInput.open(step, rows)
     refuse_extra_dimensions(rows.X)
     features: Any = rows.collections("this transformer").X
     if isinstance(features, EncodedRows) and features.ndim == 2:
-        _check_dense_partitions_fit(step, features)
         encoding = features.encoding
         if features.is_rebuildable:  # Its frame may also hold the target.
             return FrameInput(
@@ -164,19 +167,24 @@ def as_matrix(X: object) -> NDArray[Any] | None:
     return None
 
 
-def _check_dense_partitions_fit(step: BaseEstimator, X: EncodedRows) -> None:
-    """Raise IncompatibleError for an earlier step's sparse output that no worker can expand."""
-    if not issparse(X._meta):
+def _check_dense_blocks_fit(step: BaseEstimator, rows: Rows) -> None:
+    """Raise IncompatibleError for codes, or an earlier step's sparse output, if too large dense."""
+    X: Any = rows.container.collection
+    is_sparse_output = isinstance(X, EncodedRows) and issparse(X._meta)
+    if not (rows.is_lazy and (rows.group_sizes or is_sparse_output)):
         return
     n_rows = max(known_lengths(X) or [_ASSUMED_PARTITION_ROWS])
     nbytes = n_rows * X.shape[1] * X.dtype.itemsize
-    budgets = [worker.memory.copyable_bytes for worker in current_workers()]
-    if nbytes > max(budgets, default=nbytes):
+    budgets = [
+        worker.memory.copyable_bytes / min(worker.n_threads, X.numblocks[0])
+        for worker in current_workers()
+    ]
+    if _DENSE_COPIES * nbytes > max(budgets, default=math.inf):
         raise IncompatibleError(
-            f"{type(step).__name__} needs dense rows, but follows a step that outputs "
-            f"{X.shape[1]:,} sparse features, of which {n_rows:,} rows would take "
-            f"{nbytes / 1e9:.3g} GB: put it before that step, or into another branch of a "
-            "ColumnTransformer"
+            f"{type(step).__name__} needs dense rows, but gets {X.shape[1]:,} sparse features, of "
+            f"which {n_rows:,} rows would take {nbytes / 1e9:.3g} GB: apply it only to the "
+            "numbers, with select([...]) of a dataset or in a branch of a ColumnTransformer "
+            "before the encoding, or use smaller blocks"
         )
 
 
@@ -238,8 +246,8 @@ def count_one_hot(X: object) -> int:
 
 
 @dataclass(frozen=True, eq=False)
-class OneHotInput(TransformerInput):
-    """Rows of any kind, whose one-hot features a step passes through; see `_numbers.py`."""
+class BlockInput(TransformerInput):
+    """Rows of any kind, whose numbers a step transforms block by block; see `_numbers.py`."""
 
     rows: Rows
 
@@ -248,48 +256,35 @@ class OneHotInput(TransformerInput):
         return {self.rows.dtype}
 
     def fit(self, step: BaseEstimator, y: object, **options: object) -> None:
-        X: Any = self.rows.X
-        n_numbers = X.shape[1] - step._n_one_hot
         fitted = copy(step)
         fitted._n_one_hot = 0
-        open_input(fitted, select_numbers(self.rows, n_numbers)).fit(fitted, y, **options)
-        step._adopt(fitted, n_numbers, step._n_one_hot, self.rows.names)
+        numbers = select_numbers(self.rows, step._n_one_hot)
+        open_input(fitted, numbers).fit(fitted, y, **options)
+        step._adopt(fitted, step._n_one_hot, count_features(self.rows), self.rows.names)
 
     def transform(self, step: BaseEstimator, **options: object) -> object:
-        step._check_names(self.rows.names)
+        check_features(step, self.rows)
         convert = partial(with_default_output(step._for_numbers())._transform_rows, **options)
-        return map_numbers(self.rows, convert, step, step._names_out, step._check_input_width)
+        return map_numbers(self.rows, convert, step, step._names_out)
 
 
 @dataclass(frozen=True, eq=False)
-class PartyInput(TransformerInput):
+class PartyInput(BlockInput):
     """Rows that stay with their parties, of which a transformer sees only sums."""
-
-    rows: Rows
-    joined: JoinedRows
 
     @classmethod
     def open(cls, step: BaseEstimator, rows: Rows) -> PartyInput:
         """Raise IncompatibleError unless the step can work on these rows."""
-        joined = cast(JoinedRows, rows.X)
-        if issparse(joined.X._meta):
+        if issparse(cast(JoinedRows, rows.X).X._meta):
             raise IncompatibleError(
                 f"{type(step).__name__} needs dense blocks, but the stores of the parties "
                 f"{rows.parties} are sparse: leave out this step, or write dense stores"
             )
-        return cls(rows, joined)
-
-    @property
-    def dtypes(self) -> set[object]:
-        return {self.rows.dtype}
-
-    @property
-    def _columns(self) -> pd.Index[Any]:
-        return pd.Index(self.rows.names or range(self.joined.n_columns))
+        return cls(rows)
 
     def fit(self, step: BaseEstimator, y: object, **options: object) -> None:
         reject_options(step, options)
-        columns = self._columns
+        columns = pd.Index(self.rows.names or range(count_features(self.rows)))
         needs_bins = step._needs_quantiles or step._needs_counts
         if needs_bins:
             self.rows.disclose_bins(repr(step))
@@ -303,31 +298,8 @@ class PartyInput(TransformerInput):
             SurrogateSample.of_statistics(columns, statistics, sample, step._needs_counts)
         )
 
-    def transform(self, step: BaseEstimator, **options: object) -> TransformedRows:
-        reject_options(step, options)
-        dataset = self.joined
-        assert dataset.parties is not None
-        X = widen_integers(dataset.X)
-        columns = self._columns
-        validate_data(step, pd.DataFrame(columns=columns), reset=False, skip_check_array=True)
-        converter = with_default_output(step)._make_transform(X.dtype)
-        names = step._names_out
-        transformed = map_row_blocks(
-            partial(_transform_densely, converter, columns), X, X.dtype, (len(names),)
-        )
-        placement = default_runtime().place(dataset.parties)
-        return dataset.with_features(
-            transformed, placement, list(map(str, names)) if self.rows.names else None
-        )
-
 
 def _select_one_hot(block: Block) -> BlockMatrix:
     """Return the features as `transform` gets them."""
     expanded: BlockMatrix = expand_codes(block.X)
     return expanded
-
-
-def _transform_densely(
-    converter: Converter, columns: pd.Index[Any], X: BlockMatrix
-) -> NDArray[Any]:
-    return np.asarray(as_dense(transform_block(converter, columns, as_dense(X))), X.dtype)

@@ -27,7 +27,7 @@ from dask_dml._runtime.supervision import supervised
 from dask_dml._tables.encoding.surrogate import SurrogateSample, reduce_known
 from dask_dml.preprocessing._base import NumberTransformer
 from dask_dml.preprocessing._input import as_matrix, count_one_hot, name_features, open_in_memory
-from dask_dml.preprocessing._numbers import select_numbers
+from dask_dml.preprocessing._numbers import check_features, count_features, select_numbers
 
 
 class _Scaler(NumberTransformer):
@@ -68,15 +68,12 @@ def _wrap_partial_fit(method: Callable[..., object]) -> Callable[..., Any]:
         if n_one_hot := count_one_hot(X) if is_first_call else self._n_one_hot:
             rows = open_rows(X)
             fitted = copy(self)
-            names = rows.names
             if not is_first_call:
-                self._check_names(names)
-                self._check_input_width(np.shape(X)[1])
+                check_features(self, rows)
                 fitted = self._for_numbers()
-                names = getattr(self, "feature_names_in_", None)
-            n_numbers = np.shape(X)[1] - n_one_hot
-            fitted.partial_fit(select_numbers(rows, n_numbers), *args, **options)
-            self._adopt(fitted, n_numbers, n_one_hot, names)
+            fitted.partial_fit(select_numbers(rows, n_one_hot), *args, **options)
+            names = getattr(self, "feature_names_in_", rows.names)
+            self._adopt(fitted, n_one_hot, count_features(rows), names)
             return self
         if is_first_call or hasattr(self, "feature_names_in_"):
             X = name_features(X)

@@ -17,14 +17,16 @@ import dask_dml as dml
 from dask_dml._numerics.matrix.categorical import CategoricalBlock
 from dask_dml._numerics.matrix.operations import as_dense
 from dask_dml._partitions.collections.conversion import lazy_arrays
+from dask_dml._utils.worker_memory import MemoryBudget
 from dask_dml.compose import make_column_transformer
-from dask_dml.errors import DataError
+from dask_dml.errors import IncompatibleError
 from dask_dml.impute import SimpleImputer
 from dask_dml.linear_model import Ridge
-from dask_dml.model_selection import GridSearchCV
+from dask_dml.model_selection import GridSearchCV, train_test_split
 from dask_dml.preprocessing import (
     MinMaxScaler,
     OneHotEncoder,
+    PolynomialFeatures,
     QuantileTransformer,
     RobustScaler,
     StandardScaler,
@@ -139,7 +141,10 @@ def test_other_features_are_refused():
     scaler = StandardScaler().fit(TableVectorizer().fit_transform(TABLE))
     with pytest.raises(ValueError, match="feature names should match"):
         scaler.transform(FEATURES)
-    with pytest.warns(UserWarning, match="names"), pytest.raises(DataError, match="has 3 features"):
+    with (
+        pytest.warns(UserWarning, match="names"),
+        pytest.raises(ValueError, match="has 3 features"),
+    ):
         scaler.transform(np.ones((2, 3)))
 
 
@@ -186,6 +191,23 @@ def test_the_codes_of_an_encoder_pass_through(encoder, is_lazy):
     np.testing.assert_allclose(result.numbers.std(axis=0), 1.0, rtol=1e-5)
     np.testing.assert_array_equal(np.asarray(lazy_or_local), result)
     assert list(result.columns) == pipeline.get_feature_names_out().tolist()
+
+
+def test_arrays_keep_their_codes_when_persisted_or_split():
+    imputed = SimpleImputer().fit_transform(DATASET)
+    for X in (DATASET.X, imputed.persist(), imputed[:50], train_test_split(imputed)[0]):
+        assert get_first_block(StandardScaler().fit_transform(X)).sizes == (5, 2)
+    assert Ridge().fit(imputed.persist()).feature_names_in_.tolist() == list(FEATURES)
+
+
+@pytest.mark.parametrize("has_parties", [False, True])
+def test_a_step_gets_dense_rows_only_if_they_fit(has_parties, tmp_path, monkeypatch):
+    dataset = join(tmp_path) if has_parties else DATASET
+    pipeline = make_pipeline(SimpleImputer(), PolynomialFeatures(1, include_bias=False))
+    np.testing.assert_allclose(pipeline.fit_transform(dataset).compute(), expect(SimpleImputer()))
+    monkeypatch.setattr(MemoryBudget, "copyable_bytes", 4_000)
+    with pytest.raises(IncompatibleError, match="PolynomialFeatures needs dense rows, but gets 9"):
+        pipeline.fit(dataset)
 
 
 def test_an_empty_column_is_dropped():

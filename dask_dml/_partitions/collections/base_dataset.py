@@ -105,11 +105,6 @@ class BaseDataset:
         """The categories of each column that is stored as codes. None stands for blanks."""
         return dict(self._raw_columns.categorical)
 
-    @property
-    def _group_sizes(self) -> tuple[int, ...]:
-        """The ``sizes`` of the blocks if they hold category codes, and otherwise nothing."""
-        return tuple(map(len, self.categories.values()))
-
     def select(self, columns: Collection[str]) -> BaseDataset:
         """Keep some columns, with the target, weights, ids and owners. Nothing is read or copied.
 

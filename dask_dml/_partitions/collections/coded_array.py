@@ -1,4 +1,4 @@
-"""The features of a dataset with categories: a Dask array whose blocks hold codes."""
+"""A dataset's features, also once transformed, as a Dask array whose blocks hold codes."""
 
 from __future__ import annotations
 
@@ -20,16 +20,27 @@ class CodedArray(da.Array):
     These survive rechunking and the selection of rows. Computing the array expands them.
     """
 
-    n_stored: int  # how many numbers and codes a row has
+    group_sizes: tuple[int, ...]  # the ``sizes`` of a block of whole rows
 
     @classmethod
-    def wrap(cls, X: da.Array, n_stored: int) -> CodedArray:
+    def wrap(cls, X: da.Array, group_sizes: tuple[int, ...]) -> da.Array:
+        """Return X as an instance of this class, unless it has no groups of one-hot features."""
+        if not group_sizes:
+            return X
         coded = cls(X.dask, X.name, X.chunks, meta=X._meta)
-        coded.n_stored = n_stored
+        vars(coded).update(vars(X), group_sizes=group_sizes)
         return coded
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return self.wrap, (self.copy(), self.n_stored)
+        return self.wrap, (self.copy(), self.group_sizes)
+
+    def __dask_postpersist__(self) -> tuple[Callable[..., da.Array], tuple[object, ...]]:
+        rebuild, arguments = super().__dask_postpersist__()
+
+        def restore(*given: object, **options: object) -> da.Array:
+            return self.wrap(rebuild(*given, **options), self.group_sizes)
+
+        return restore, arguments
 
     def __dask_postcompute__(self) -> tuple[Callable[..., object], tuple[()]]:
         return _finalize, ()
@@ -37,17 +48,22 @@ class CodedArray(da.Array):
     def __getitem__(self, key: Any) -> Any:
         selected = super().__getitem__(key)
         if isinstance(key, slice):
-            return self.wrap(selected, self.n_stored)
+            return self.wrap(selected, self.group_sizes)
         return selected.map_blocks(as_dense, meta=selected._meta)
 
-    def rechunk(self, *args: Any, **options: Any) -> CodedArray:
+    def rechunk(self, *args: Any, **options: Any) -> da.Array:
         """Change the chunks, and keep the codes."""
         if super().rechunk(*args, **options) is self:
             return self
         pieces = self.map_blocks(_Piece, meta=self._meta)
         # Dask's other method, P2P, needs NumPy arrays.
         rechunked = pieces.rechunk(*args, **options | {"method": "tasks"})
-        return self.wrap(rechunked.map_blocks(_unwrap, meta=self._meta), self.n_stored)
+        return self.wrap(rechunked.map_blocks(_unwrap, meta=self._meta), self.group_sizes)
+
+
+def get_group_sizes(X: object) -> tuple[int, ...]:
+    """Return the ``group_sizes`` of a `CodedArray`, and nothing for any other value."""
+    return X.group_sizes if isinstance(X, CodedArray) else ()
 
 
 def _finalize(blocks: list[Any]) -> object:

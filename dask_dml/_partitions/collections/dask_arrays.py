@@ -7,7 +7,7 @@ import uuid
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial, wraps
 from operator import getitem
-from typing import Any, NamedTuple, TypeAlias, TypeGuard, cast
+from typing import Any, TypeAlias, TypeGuard, cast
 
 import dask.array as da
 import numpy as np
@@ -27,7 +27,7 @@ from dask_dml._faults.scope import using_cluster
 from dask_dml._numerics.matrix.categorical import CodedMatrix, codes_of
 from dask_dml._numerics.matrix.operations import BlockMatrix, as_dense, stack_rows
 from dask_dml._partitions.collections.chunking import BLOCK_BYTES
-from dask_dml._partitions.collections.coded_array import CodedArray
+from dask_dml._partitions.collections.coded_array import CodedArray, get_group_sizes
 from dask_dml._partitions.collections.compute import (
     compute_tasks,
     current_workers,
@@ -44,7 +44,7 @@ RowValues: TypeAlias = NDArray[Any] | da.Array
 # If the chunks of an on-disk array are smaller than this, one task reads several of them, because
 # each task has an overhead of about a millisecond.
 _PIECE_BYTES = 2_000_000
-_ORIGIN = ("columns", "datasets", "group_sizes")  # the attributes of `with_origin`
+_ORIGIN = ("columns", "datasets")  # the attributes of `with_origin`
 # An empty layer that marks the graph of a `PartyArray`, and so of every array derived from it.
 PARTY_MARK = "dml-federated"
 
@@ -139,7 +139,8 @@ def count_joined_bytes(X: da.Array) -> int:
     """Return the size of the largest chunk of whole samples, or 0 if the shape does not tell it."""
     if np.isnan(X.size) or not isinstance(X._meta, np.ndarray):
         return 0
-    width = X.n_stored if isinstance(X, CodedArray) else math.prod(X.shape[1:])
+    sizes = get_group_sizes(X)
+    width = math.prod(X.shape[1:]) - sum(sizes) + len(sizes)
     return int(max(X.chunks[0]) * width * X.dtype.itemsize)
 
 
@@ -336,23 +337,12 @@ def _apply_to_single_block(
     return function(block, *others)
 
 
-class Origin(NamedTuple):
-    """The arguments of `with_origin`."""
-
-    columns: Any
-    dataset: Any
-    group_sizes: tuple[int, ...]
-
-
-def with_origin(
-    array: da.Array, columns: Any, dataset: object, group_sizes: tuple[int, ...] = ()
-) -> da.Array:
+def with_origin(array: da.Array, columns: Any, dataset: object) -> da.Array:
     """Return a plain dask array that remembers its ``columns`` and ``dataset``, if it has any.
 
     A pipeline hands its next step nothing but this array, and that step needs the names of the
     features and the dataset's target. The target does not survive a change in place, which may
-    reorder the rows, and which gives the array a new name. Nor do ``group_sizes``, which are the
-    ``sizes`` of the blocks if they hold category codes.
+    reorder the rows, and which gives the array a new name. A `CodedArray` stays one.
     """
     keep_when_persisting(*_ORIGIN)
     plain = da.Array(array.dask, array.name, array.chunks, meta=array._meta)
@@ -360,23 +350,17 @@ def with_origin(
         vars(plain)["columns"] = columns
     if dataset is not None:
         vars(plain)["datasets"] = {plain.name: dataset}
-    if group_sizes:
-        vars(plain)["group_sizes"] = {plain.name: group_sizes}
-    return plain
+    return CodedArray.wrap(plain, get_group_sizes(array))
 
 
-def get_origin(array: da.Array) -> Origin:
-    """Return the arguments of `with_origin`, which are empty for any other array."""
-    return Origin(
-        vars(array).get("columns", ()),
-        vars(array).get("datasets", {}).get(array.name),
-        vars(array).get("group_sizes", {}).get(array.name, ()),
-    )
+def get_origin(array: da.Array) -> tuple[Any, Any]:
+    """Return the arguments of `with_origin`, which are ``(), None`` for any other array."""
+    return vars(array).get("columns", ()), vars(array).get("datasets", {}).get(array.name)
 
 
 def has_origin(values: object) -> bool:
     """Whether `with_origin` has given the values names or a dataset."""
-    return type(values) is da.Array and not vars(values).keys().isdisjoint(_ORIGIN)
+    return type(values) in (da.Array, CodedArray) and not vars(values).keys().isdisjoint(_ORIGIN)
 
 
 def known_lengths(rows: object) -> tuple[int, ...] | None:

@@ -28,6 +28,7 @@ from dask_dml._partitions.collections.dask_arrays import (
     LazyRows,
     RowArray,
     get_origin,
+    has_origin,
     known_lengths,
     select_item,
     with_origin,
@@ -165,8 +166,8 @@ def get_dataset(X: Any) -> BaseDataset | None:
     dataset: BaseDataset | None = None
     if isinstance(X, EncodedRows):
         dataset = X.encoding.dataset
-    elif type(X) is da.Array:
-        dataset = get_origin(X).dataset
+    elif has_origin(X):
+        _, dataset = get_origin(X)
     elif is_transformed(X):
         dataset = X.expr.operand("dataset")
     return dataset

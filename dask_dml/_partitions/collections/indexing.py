@@ -22,7 +22,7 @@ from numpy.typing import ArrayLike, NDArray
 from dask_dml._numerics.matrix.operations import stack_rows, take_rows
 from dask_dml._partitions.collections.base_dataset import BaseDataset
 from dask_dml._partitions.collections.chunking import BlockGrid, split_evenly
-from dask_dml._partitions.collections.coded_array import CodedArray
+from dask_dml._partitions.collections.coded_array import CodedArray, get_group_sizes
 from dask_dml._partitions.collections.conversion import lazy_arrays
 from dask_dml._partitions.collections.dask_arrays import with_known_chunks, with_whole_samples
 from dask_dml._partitions.collections.dask_frames import (
@@ -65,9 +65,8 @@ class DatasetView(BaseDataset):
     _table: RawTable
 
     def __post_init__(self) -> None:
-        if self._raw_columns.categorical:
-            coded = CodedArray.wrap(self._matrix, self._raw_columns.n_stored)
-            object.__setattr__(self, "_matrix", coded)
+        sizes = tuple(map(len, self.categories.values()))
+        object.__setattr__(self, "_matrix", CodedArray.wrap(self._matrix, sizes))
 
     def _with_columns(self, columns: RawColumns) -> Self:
         names = columns.feature_names
@@ -186,7 +185,8 @@ def _gather(
         needed_keys = [source_keys[index] for index in block_indices]
         tasks[name, i, *column_index] = (_gather_rows, needed_keys, selections, order)
     graph = HighLevelGraph.from_collections(name, tasks, dependencies=[cast(Any, array)])
-    return da.Array(graph, name, (row_chunks, *array.chunks[1:]), meta=array._meta)
+    taken = da.Array(graph, name, (row_chunks, *array.chunks[1:]), meta=array._meta)
+    return CodedArray.wrap(taken, get_group_sizes(array))
 
 
 def select_indices(key: Any, rows: NDArray[np.int64]) -> NDArray[np.int64]:
@@ -453,7 +453,8 @@ def take(data: Any, rows: RowSet) -> Any:
         if isinstance(data, BaseDataset):
             return combine_views(partial(take, rows=rows), view_all_rows(data))
         if isinstance(data, da.Array):
-            return _take_from_chunks(_rechunk(data, rows.row_chunks), rows.positions.array)
+            taken = _take_from_chunks(_rechunk(data, rows.row_chunks), rows.positions.array)
+            return CodedArray.wrap(taken, get_group_sizes(data))
         if is_dask_frame(data):
             positions = per_chunk(rows.positions.array)
             frame = _rechunk(data, rows.row_chunks)

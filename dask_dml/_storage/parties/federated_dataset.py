@@ -19,6 +19,7 @@ from dask_dml._partitions.blocks.parties.access import MIN_GROUP_ROWS, amounts_e
 from dask_dml._partitions.blocks.parties.results import PartyArray, Placement
 from dask_dml._partitions.collections.base_dataset import BaseDataset, Parties
 from dask_dml._partitions.collections.chunking import BlockGrid, Layout, as_html
+from dask_dml._partitions.collections.coded_array import get_group_sizes
 from dask_dml._partitions.collections.dask_arrays import concatenate_columns
 from dask_dml._partitions.collections.indexing import (
     DatasetView,
@@ -427,12 +428,6 @@ class JoinedRows(JoinedDataset):
     _chunk_owners: tuple[str, ...]
     layout: Layout = "horizontal"
     _warning: _Once = field(default_factory=_Once)  # All selections of a dataset share it.
-    # The codes in a transformer's output stand for features, and not for raw columns.
-    _transformed_sizes: tuple[int, ...] = ()
-
-    @property
-    def _group_sizes(self) -> tuple[int, ...]:
-        return self._transformed_sizes or super()._group_sizes
 
     @property
     def chunk_owners(self) -> tuple[str, ...]:
@@ -489,21 +484,17 @@ class JoinedRows(JoinedDataset):
             self._warning.is_given = True
 
     def with_features(
-        self,
-        X: da.Array,
-        placement: Placement,
-        names: Sequence[str] | None = None,
-        group_sizes: tuple[int, ...] = (),
+        self, X: da.Array, placement: Placement, names: Sequence[str] | None = None
     ) -> TransformedRows:
         """Wrap ``X`` in an array that records which party owns each of its rows.
 
-        ``X`` holds features that were computed from this dataset, such as by a transformer. They
-        are dense, or have category codes with these ``group_sizes``.
+        ``X`` holds features that were computed from this dataset, such as by a transformer.
         """
         transformed = TransformedRows.wrap(X, placement)
         row_chunks = self.grid.row_chunks
         n_columns = X.shape[1]
         names = default_names(n_columns) if names is None else names
+        group_sizes = get_group_sizes(X)
         row_nbytes = coded_row_nbytes(X.dtype, n_columns - sum(group_sizes), len(group_sizes))
         transformed.joined = replace(
             self,
@@ -514,7 +505,6 @@ class JoinedRows(JoinedDataset):
             feature_names=names,
             _raw_columns=RawColumns(names),
             sample_shape=(n_columns,),
-            _transformed_sizes=group_sizes,
         )
         return transformed
 

@@ -334,7 +334,7 @@ class CategoricalFeatures(FeatureFormat):
         return super().read_sample(arrays, n_columns).to_csr()
 
     def blocks(self, arrays: Arrays, grid: BlockGrid, name: str) -> da.Array:
-        return CodedArray.wrap(super().blocks(arrays, grid, name), self.n_stored)
+        return CodedArray.wrap(super().blocks(arrays, grid, name), self.sizes)
 
     def block_nbytes(self, grid: BlockGrid) -> tuple[int, ...]:
         row_bytes = coded_row_nbytes(self.dtype, self.n_numbers, len(self.sizes))

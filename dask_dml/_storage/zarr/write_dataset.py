@@ -741,7 +741,7 @@ def _cut_rows(rows: InputRows, features: FeatureFormat, grid: BlockGrid) -> list
     """Rechunk the data to ``grid``, and return the Delayed blocks of each row chunk."""
     X = rows.X
     if isinstance(features, CategoricalFeatures):
-        X = CodedArray.wrap(X, features.n_stored)
+        X = CodedArray.wrap(X, features.sizes)
     arrays = {name: cut_rows(column, grid.row_chunks) for name, column in rows.columns.items()}
     arrays["X"] = X.rechunk((grid.row_chunks, grid.column_chunks))
     pieces = dict(zip(arrays, delayed_chunks(*arrays.values()), strict=True))

@@ -16,6 +16,7 @@ import sklearn.metrics
 import sklearn.model_selection
 import sklearn.preprocessing
 from sklearn.base import clone
+from sklearn.compose import make_column_transformer
 from sklearn.pipeline import make_pipeline
 from support.clinics import (
     FEATURES,
@@ -75,6 +76,12 @@ def clinics(tmp_path_factory):
 def make_model(target="ill"):
     last = Ridge() if target == "cost" else LogisticRegression(tol=1e-13)
     return make_pipeline(SimpleImputer(), StandardScaler(), last)
+
+
+def apply_to_numbers(step):
+    """Treat the dense features as our steps treat the codes of a dataset."""
+    numbers = [name for name in ONE_HOT if "=" not in name]
+    return make_column_transformer((step, numbers), remainder="passthrough")
 
 
 def join_arrays(folder, X, y):
@@ -257,8 +264,9 @@ def test_a_search_has_the_scores_and_coefficients_of_scikit_learn(clinics, cv):
     options = {"param_grid": grid, "scoring": "neg_log_loss"}
     search = GridSearchCV(make_model(), cv=cv, **options).fit(clinics())
     pipeline = make_pipeline(
-        sklearn.impute.SimpleImputer(),
-        sklearn.preprocessing.StandardScaler(),
+        apply_to_numbers(
+            make_pipeline(sklearn.impute.SimpleImputer(), sklearn.preprocessing.StandardScaler())
+        ),
         sklearn.linear_model.LogisticRegression(solver="newton-cholesky", tol=1e-12),
     )
     by_site = sklearn.model_selection.PredefinedSplit(pd.factorize(PATIENTS["site"])[0])
@@ -307,9 +315,8 @@ def test_cross_validation_uses_the_stored_weights(clinics):
     cv = KFold(2, shuffle=True, random_state=0)
     predicted = cross_val_predict(make_model("cost"), clinics("cost", weight="weight"), cv=cv)
     params = {"ridge__sample_weight": PATIENTS["weight"]}
-    expected = cross_val_predict(
-        make_model("cost"), ONE_HOT, PATIENTS["cost"], cv=cv, params=params
-    )
+    pooled = make_pipeline(apply_to_numbers(make_model("cost")[:-1]), Ridge())
+    expected = cross_val_predict(pooled, ONE_HOT, PATIENTS["cost"], cv=cv, params=params)
     np.testing.assert_allclose(predicted, expected)
 
 
@@ -370,7 +377,7 @@ def test_stores_that_are_joined_without_owners_are_an_ordinary_dataset(tmp_path)
 )
 def test_a_transformer_learns_what_it_would_from_the_pooled_table(clinics, step, tolerance):
     transformed = clone(step).fit_transform(clinics()).compute()
-    expected = clone(step).fit_transform(ONE_HOT)
+    expected = apply_to_numbers(step).fit_transform(ONE_HOT)
     np.testing.assert_allclose(transformed, expected, rtol=tolerance, atol=tolerance)
 
 
