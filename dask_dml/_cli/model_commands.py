@@ -26,7 +26,7 @@ from dask_dml._cli.inputs import get_filter, open_inputs, refuse_filter, require
 from dask_dml._inputs.rows import open_rows
 from dask_dml._monitoring.stages import report_stage, with_progress
 from dask_dml._partitions.collections.indexing import DatasetRows
-from dask_dml._runtime.io import write_dataset
+from dask_dml._runtime.io import ingest, write_dataset
 from dask_dml._storage.models.persistence import load_model
 from dask_dml._storage.zarr.locations import resolve_location
 from dask_dml._storage.zarr.overwrite import check_free
@@ -148,6 +148,18 @@ def _check_sources_survive(sources: Sequence[str], train: str, test: str) -> Non
 
 def _write_rows(location: str, rows: DatasetRows, overwrite: bool) -> int:
     """Write rows as a dataset, with samples in their original shape, and return their number."""
+    if rows._table.dtypes:  # It was ingested, and its parts are to be raw tables too.
+        options: dict[str, Any] = {**rows._table.roles, "dtype": rows._raw_columns.dtype}
+        table = rows.to_frame()
+        ingest(
+            table,
+            location,
+            rows.target,
+            categorical=list(rows.categories),
+            overwrite=overwrite,
+            **options,
+        )
+        return rows.n_rows
     is_flattened = len(rows.sample_shape) > 1
     write_dataset(
         location,

@@ -31,6 +31,7 @@ from dask_dml._compat.stdlib import ordering_catchers
 from dask_dml._faults.scope import Scope
 from dask_dml._inputs.containers import container_of, open_container
 from dask_dml._inputs.rows import get_parties
+from dask_dml._partitions.collections.base_dataset import BaseDataset
 from dask_dml._partitions.collections.conversion import (
     compute_columns,
     unwrap_array,
@@ -285,14 +286,13 @@ def _get_column(first: Any, column: Any, argument: str) -> Any:
     """Return the column named ``column`` of the first input, or ``column`` if it is an array."""
     if not isinstance(column, str):
         return unwrap_array(column, argument)
-    if column in getattr(first, "columns", ()):
+    if isinstance(first, BaseDataset):
+        if column == first.target:
+            return first.y
+        first = first.to_frame()
+    names = getattr(first, "columns", ())
+    if column in names:
         return first[column]
-    # A dataset has no `columns`. Only its target can be selected by name.
-    target_name = getattr(first, "target", None)
-    names = getattr(first, "columns", [target_name])
-    is_dataset_target = list(names) == [column]
-    if is_dataset_target:
-        return first.y
     raise DataError(
         f"train_test_split({argument}={column!r}): there is no such column in the first input; it "
         f"has {join_reprs(list(names)[:30])}"

@@ -84,6 +84,16 @@ class TestIngest:
         assert "reading" not in result.stdout
         assert "n rows" in result.stdout
 
+    def test_dates_and_text_reach_the_model(self, tmp_path):
+        rows = "".join(f"2024-01-{1 + i % 28:02},{'ab'[i % 2]},{i % 2}\n" for i in range(60))
+        table, store, train, test, model = (tmp_path / name for name in ("a.csv", *"bcde"))
+        table.write_text(f"day,town,late\n{rows}")
+        call("ingest", table, store, "--target", "late")
+        call("split", store, "--train", train, "--test", test, "--time", "day")
+        fitted = call_json("fit", train, "--model", model)
+        assert fitted["encodings"] == {"day": "date", "town": "one-hot"}
+        assert call_json("evaluate", model, test)["accuracy"] == 1
+
     def test_remedies_are_options(self, tmp_path):
         (tmp_path / "a.csv").write_text("size;late\n3,5;0\n;1\n")
         arguments = "ingest", tmp_path / "a.csv", tmp_path / "d", "--target", "late"

@@ -32,6 +32,7 @@ SECTIONS = {
     "Differential privacy": ("private-models", "private-rare-outcomes"),
     "Reading and encoding files": (
         "clicks", "months", "clicks-decoding", "clicks-files", "wide-table", "codecs",
+        "stored-tables", "stored-clicks",
     ),
     "Object storage": ("storage", "lakes"),
     "Encoding rules": ("encoding-tables", "encoding-ids", "encoding-rules"),

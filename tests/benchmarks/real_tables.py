@@ -118,8 +118,12 @@ class Split(NamedTuple):
         return self.y.dtype.kind not in "iuf"
 
     def measure_loss(self, model: Any) -> float:
-        """Fit, and return the log loss or the mean squared error of the test rows."""
+        """Fit, and return the result of `compute_loss`."""
         model.fit(self.X, self.y)
+        return self.compute_loss(model)
+
+    def compute_loss(self, model: Any) -> float:
+        """Return a fitted model's log loss or mean squared error on the test rows."""
         if self.has_classes:
             return log_loss(self.test_y, model.predict_proba(self.test_X), labels=model.classes_)
         return mean_squared_error(self.test_y, model.predict(self.test_X))

@@ -45,6 +45,7 @@ import reports
 import scaling
 import simulated_fleet
 import storage
+import stored_tables
 import streaming
 import study
 import texts
@@ -88,6 +89,7 @@ def main() -> int:
         parties,
         study,
         storage,
+        stored_tables,
         lakes,
         texts,
         dashboard,

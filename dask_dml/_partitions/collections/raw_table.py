@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 import dask.array as da
 import numpy as np
-from scipy.sparse import issparse
+from scipy.sparse import csc_array, issparse
 
 from dask_dml._numerics.matrix.categorical import NO_CATEGORY, CategoricalBlock
 from dask_dml._numerics.matrix.operations import BlockMatrix, empty_csr
@@ -96,7 +96,7 @@ class RawTable:
         frame: dd.DataFrame = join_partitions(
             parts.to_delayed().ravel().tolist(),
             clear_known_categories(meta, unlisted, index=False),
-            divisions=(*edges[:-1], edges[-1] - 1) if edges[-1] else None,
+            divisions=(*edges[:-1], edges[-1] - 1),
         )
         frame._meta.attrs.update(self.attrs)
         return frame
@@ -117,7 +117,7 @@ def _with_codes(X: da.Array, columns: RawColumns) -> tuple[da.Array, RawColumns]
     return rearrange(X, columns, coded), coded
 
 
-def _make_empty_block(X: da.Array, columns: RawColumns) -> BlockMatrix:
+def _make_empty_block(X: da.Array, columns: RawColumns) -> Any:
     if issparse(X._meta):
         return empty_csr(X.shape[1], X.dtype)
     sizes = tuple(map(len, columns.categorical.values()))
@@ -141,15 +141,15 @@ def _split_features(block: Any, columns: RawColumns) -> dict[str, Any]:
     import pandas as pd
 
     if issparse(block):
-        by_column = block.tocsc()
-        to_array = pd.arrays.SparseArray.from_spmatrix
+        by_column: Any = csc_array(block)
+        to_array = pd.arrays.SparseArray.from_spmatrix  # type: ignore[attr-defined]
         return {name: to_array(by_column[:, [j]]) for j, name in enumerate(columns.names)}
     numbers = block.numbers if isinstance(block, CategoricalBlock) else block
     values = dict(zip(columns.names, numbers.T, strict=False))
     for j, (name, categories) in enumerate(columns.categorical.items()):
         # Blanks come first. Their code, like that of a row without a category, must become -1.
         codes = np.maximum(block.codes[:, j] - (None in categories), NO_CATEGORY)
-        values[name] = pd.Categorical.from_codes(codes, drop_blank(categories))
+        values[name] = pd.Categorical.from_codes(codes, pd.Index(drop_blank(categories)))
     return values
 
 

@@ -33,7 +33,9 @@ class ColumnArrays(NamedTuple):
         import pandas as pd
 
         is_text = self.values.dtype.kind == "T"
-        codes, distinct = (pd.array(as_text(column), "str") if is_text else column).factorize()
+        if is_text:  # A dictionary may have entries that no row uses.
+            column = pd.array(as_text(column), "str")
+        codes, distinct = column.factorize()
         values = np.full(len(codes), "" if is_text else 0, self.values.dtype)
         values[: len(distinct)] = distinct.asi8 if distinct.dtype.kind in "mM" else distinct
         write_chunk(self.codes, block_id, codes.astype(self.codes.dtype))

@@ -626,7 +626,7 @@ def write_rows(
 
 def _choose_column_dtypes(rows: InputRows, target: StoredTarget | None) -> dict[str, np.dtype[Any]]:
     """Return the dtypes in which y, sample_weight, ids and further columns are stored."""
-    dtypes = {}
+    dtypes: dict[str, np.dtype[Any]] = {}
     for path in rows.table.get("paths", {}).values():
         dtypes[f"{path}/codes"] = np.dtype(np.int32)
         dtypes[f"{path}/values"] = rows.columns[path].dtype

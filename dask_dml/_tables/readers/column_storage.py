@@ -82,8 +82,8 @@ def describe_dtype(empty: pd.Series[Any], column: ColumnSummary, is_exact: bool)
     # A Dask frame may declare integers, although blanks have made floats of some partitions.
     lacks_room = isinstance(dtype, np.dtype) and dtype.kind in "biu" and column.n_missing
     with suppress(TypeError, NotImplementedError):
-        has_name = dtype.name != "object" and pd.api.types.pandas_dtype(str(dtype)) == dtype
-        if has_name and not lacks_room:
+        is_specific = dtype.name not in ("object", "null[pyarrow]")
+        if is_specific and not lacks_room and pd.api.types.pandas_dtype(str(dtype)) == dtype:
             return str(dtype)
     if column.zone is not None:
         return "datetime64[us, UTC]"

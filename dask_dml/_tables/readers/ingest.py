@@ -502,10 +502,9 @@ def _check_types(columns: Mapping[str, ColumnSummary], roles: ColumnRoles, label
                 "TableVectorizer takes lists of numbers from the files or the frame itself"
             )
         if type_name not in (*NUMERIC, *TEMPORAL, "text", ""):
-            found = "mixes types" if type_name == "mixed" else f"holds {type_name}"
             raise IngestError(
-                f"column {name!r} {found}: make them numbers, dates or text, or leave it out with "
-                f"drop=[{name!r}]"
+                f"column {name!r} mixes types, or holds others than numbers, dates and text, such "
+                f"as times of day: convert it with astype(str), or pass drop=[{name!r}]"
             )
 
     # The target and the encoded columns may hold numbers or text. These two are stricter.

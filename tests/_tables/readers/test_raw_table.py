@@ -134,6 +134,11 @@ def test_repartition_keeps_all_columns(dataset, orders, layout, chunks):
     assert_holds(dataset.repartition(MemoryStore(), layout, chunks), orders)
 
 
+def test_a_split_takes_the_name_of_a_column(dataset):
+    train, test = train_test_split(dataset, groups="shop", random_state=0)
+    assert set(train.to_frame()["shop"].compute()).isdisjoint(test.to_frame()["shop"].compute())
+
+
 def test_a_table_of_only_text_is_stored(orders):
     table = orders[["note", "returned"]]
     stored = dml.ingest(table, MemoryStore(), "returned", chunks=250)
