@@ -275,6 +275,10 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         """Whether columns of this dtype can be fitted and transformed apart from each other."""
         return bool(self._column_attributes) and dtype.kind in "iuf"
 
+    def _count_dense_columns(self, n_features: int) -> int:
+        """Return the width of the input, or about that of a dense output if it is wider."""
+        return n_features
+
     def _count_one_hot(self, X: object) -> int:
         """Return how many features of the training data are to pass through."""
         return count_one_hot(X) if self._column_attributes else 0

@@ -174,7 +174,7 @@ def _check_dense_blocks_fit(step: BaseEstimator, rows: Rows) -> None:
     if not (rows.is_lazy and (rows.group_sizes or is_sparse_output)):
         return
     n_rows = max(known_lengths(X) or [_ASSUMED_PARTITION_ROWS])
-    nbytes = n_rows * X.shape[1] * X.dtype.itemsize
+    nbytes = n_rows * step._count_dense_columns(X.shape[1]) * X.dtype.itemsize
     budgets = [
         worker.memory.copyable_bytes / min(worker.n_threads, X.numblocks[0])
         for worker in current_workers()

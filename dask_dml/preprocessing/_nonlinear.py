@@ -8,7 +8,7 @@ from typing import Any, Self
 import numpy as np
 import sklearn.preprocessing
 from numpy.typing import DTypeLike
-from sklearn.base import BaseEstimator, TransformerMixin
+from sklearn.base import BaseEstimator, TransformerMixin, clone
 from sklearn.utils.validation import check_array, has_fit_parameter
 
 from dask_dml._inputs.coordinates import check_coordinates, remember_coordinates
@@ -37,6 +37,9 @@ class PolynomialFeatures(NumberTransformer, sklearn.preprocessing.PolynomialFeat
     """
 
     _learns_from_sums = True
+
+    def _count_dense_columns(self, n_features: int) -> int:
+        return int(clone(self).fit(np.zeros((1, n_features))).n_output_features_)
 
     def _summarizer(self, table: LazyInput) -> None:
         """Ask for no pass, since fitting needs only the number of features."""
@@ -71,6 +74,9 @@ class SplineTransformer(NumberTransformer, sklearn.preprocessing.SplineTransform
 
     def _fit_surrogate(self, X: SurrogateSample) -> None:
         self._fit_matrix(X.sampled_rows if self._needs_quantiles else X)
+
+    def _count_dense_columns(self, n_features: int) -> int:
+        return n_features if self.sparse_output else n_features * int(self.n_knots + self.degree)
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         super().__setstate__(state)

@@ -20,6 +20,7 @@ from dask_dml._study.link import Link
 from dask_dml._study.masks import ShareFormat
 from dask_dml._study.policy import Policy
 from dask_dml._study.stores import _check_description
+from dask_dml.decomposition import PCA
 from dask_dml.ensemble import HistGradientBoostingClassifier
 from dask_dml.errors import DataError, DataWarning, StudyError
 from dask_dml.impute import SimpleImputer
@@ -171,7 +172,7 @@ def test_the_categories_and_classes_of_dropped_rows_are_not_named(tmp_path):
     table.loc[959] = [np.nan, "secret", "secret"]
     for site, rows in table.groupby(PATIENTS["site"]):
         dml.ingest(rows, tmp_path / site, "ill", categorical=["diabetes"], missing="drop")
-    study = run_study(scale, tmp_path, allow=[])
+    study = run_study(lambda ds: PCA(1).fit(ds).mean_, tmp_path, allow=[])
     assert study.list_results()[0][2] == pytest.approx((table["diabetes"][:-1] == "none").mean())
     assert "secret" not in str(study.logs)
 

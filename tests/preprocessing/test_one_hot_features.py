@@ -205,7 +205,8 @@ def test_a_step_gets_dense_rows_only_if_they_fit(has_parties, tmp_path, monkeypa
     dataset = join(tmp_path) if has_parties else DATASET
     pipeline = make_pipeline(SimpleImputer(), PolynomialFeatures(1, include_bias=False))
     np.testing.assert_allclose(pipeline.fit_transform(dataset).compute(), expect(SimpleImputer()))
-    monkeypatch.setattr(MemoryBudget, "copyable_bytes", 4_000)
+    monkeypatch.setattr(MemoryBudget, "copyable_bytes", 30_000)
+    pipeline.fit(dataset).set_params(polynomialfeatures__degree=2)
     with pytest.raises(IncompatibleError, match="PolynomialFeatures needs dense rows, but gets 9"):
         pipeline.fit(dataset)
 
