@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import chain
@@ -10,9 +10,10 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 import dask.array as da
 import numpy as np
+from numpy.typing import NDArray
 from scipy.sparse import csc_array, issparse
 
-from dask_dml._numerics.matrix.categorical import NO_CATEGORY, CategoricalBlock
+from dask_dml._numerics.matrix.categorical import CategoricalBlock
 from dask_dml._numerics.matrix.operations import BlockMatrix, empty_csr
 from dask_dml._partitions.collections.raw_columns import RawColumns, drop_blank, rearrange
 from dask_dml._partitions.values.dtypes import as_text, is_dictionary
@@ -147,9 +148,9 @@ def _split_features(block: Any, columns: RawColumns) -> dict[str, Any]:
     numbers = block.numbers if isinstance(block, CategoricalBlock) else block
     values = dict(zip(columns.names, numbers.T, strict=False))
     for j, (name, categories) in enumerate(columns.categorical.items()):
-        # Blanks come first. Their code, like that of a row without a category, must become -1.
-        codes = np.maximum(block.codes[:, j] - (None in categories), NO_CATEGORY)
-        values[name] = pd.Categorical.from_codes(codes, pd.Index(drop_blank(categories)))
+        # Blanks come first. Their code, like that of a row without a category, must be negative.
+        codes = block.codes[:, j] - (categories[:1] == [None])
+        values[name] = make_dictionary(codes, drop_blank(categories))
     return values
 
 
@@ -173,20 +174,28 @@ def _build_partition(
 def _restore(values: Any, stored_dtype: StoredDtype | None, keeps_codes: bool) -> Any:
     """Give a column the dtype that it was ingested with."""
     import pandas as pd
+
+    dtype: Any = None if stored_dtype is None else as_pandas_dtype(stored_dtype)
+    if is_dictionary(values.dtype):
+        if dtype is not None and dtype.type is str:
+            return values if keeps_codes else pd.array(as_text(values), "str").astype(dtype)
+        values = values.__arrow_array__().to_pandas().array  # a categorical
+        if isinstance(stored_dtype, dict):
+            return values.set_categories(
+                dtype.categories, dtype.ordered
+            )  # `astype` keeps the order
+    if dtype is None:
+        return pd.array(values, "str") if values.dtype == object else values
+    return pd.Series(values, copy=False).astype(dtype).array
+
+
+def make_dictionary(codes: NDArray[np.int32], values: Collection[object]) -> Any:
+    """Return a pandas array of an Arrow dictionary, in which negative codes are blanks."""
+    import pandas as pd
     import pyarrow as pa
 
-    if stored_dtype is None:
-        return pd.array(values, "str") if values.dtype == object else values
-    dtype = as_pandas_dtype(stored_dtype)
-    if dtype.type is str and isinstance(values, pd.Categorical):
-        values = pd.arrays.ArrowExtensionArray(pa.array(values))
-    if is_dictionary(values.dtype):
-        if keeps_codes and dtype.type is str:
-            return values
-        values = pd.array(as_text(values), "str")
-    if isinstance(values, pd.Categorical) and isinstance(stored_dtype, dict):
-        return values.set_categories(dtype.categories, dtype.ordered)  # `astype` may not reorder
-    return pd.Series(values, copy=False).astype(dtype).array
+    entries = pa.array(values, None if len(values) else pa.string())
+    return pd.arrays.ArrowExtensionArray(pa.DictionaryArray.from_arrays(codes, entries, codes < 0))
 
 
 def as_pandas_dtype(stored: StoredDtype) -> Any:

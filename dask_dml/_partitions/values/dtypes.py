@@ -757,6 +757,8 @@ def factorize_dictionaries(values: pa.ChunkedArray) -> tuple[NDArray[np.intp], A
 def _drop_unused(codes: NDArray[np.intp], categories: Any) -> tuple[NDArray[np.intp], Any]:
     """Return new codes, and the categories that occur."""
     is_used = np.bincount(codes + 1)[1:] > 0  # The shift makes room for the code -1.
+    if np.count_nonzero(is_used) == len(categories):
+        return codes, categories
     new_codes = np.append(np.cumsum(is_used) - 1, -1)
     return new_codes.take(codes), categories.take(np.flatnonzero(is_used))
 
@@ -768,6 +770,15 @@ def read_categories(column: pd.Series[Any]) -> tuple[NDArray[np.int32], pa.Large
 
     if isinstance(column.array, pd.arrays.ArrowStringArray):
         return _encode_names(column.array.__arrow_array__())
+    if is_dictionary(column.dtype):
+        chunks = cast(Any, column.array).__arrow_array__().chunks
+        if len(chunks) == 1 and chunks[0].type == pa.dictionary(pa.int32(), pa.string()):
+            # These are codes and names already, unless some names are unused, null or repeated.
+            own = chunks[0].indices.fill_null(-1).to_numpy()
+            own, used = _drop_unused(own, chunks[0].dictionary)
+            _, names = _encode_names(pa.chunked_array([used.cast(pa.large_string())]))
+            if len(names) == len(used):
+                return own.astype(np.int32, copy=False), names
     codes, categories = factorize(column)
     if isinstance(column.dtype, pd.CategoricalDtype):
         # The dtype may list the categories of all partitions, so we find those that occur here.

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from dask_dml._partitions.collections.raw_table import StoredDtype, as_pandas_dtype
+from dask_dml._partitions.collections.raw_table import StoredDtype, as_pandas_dtype, make_dictionary
 from dask_dml._partitions.values.dtypes import as_text
 from dask_dml._storage.zarr.store import ZarrArray, read_chunk, write_chunk
 
@@ -44,14 +44,11 @@ class ColumnArrays(NamedTuple):
     def read(self, dtype: StoredDtype, block_id: tuple[int]) -> Any:
         """Read one chunk as a pandas array. Text always becomes an Arrow dictionary."""
         import pandas as pd
-        import pyarrow as pa
 
         codes = read_chunk(self.codes, block_id)
-        values = read_chunk(self.values, block_id)[: codes.max() + 1]
+        values = read_chunk(self.values, block_id, n_first=int(codes.max()) + 1)
         if values.dtype != object:
             return (
                 pd.Series(values).astype(as_pandas_dtype(dtype)).array.take(codes, allow_fill=True)
             )
-        text = pa.array(values, pa.large_string())
-        dictionary = pa.DictionaryArray.from_arrays(codes, text, mask=codes < 0)
-        return pd.arrays.ArrowExtensionArray(dictionary)
+        return make_dictionary(codes, values)

@@ -329,10 +329,13 @@ def _read_whole(array: ZarrArray) -> NDArray[Any]:
     return out
 
 
-def read_chunk(array: ZarrArray, block_id: tuple[int, ...]) -> NDArray[Any]:
+def read_chunk(
+    array: ZarrArray, block_id: tuple[int, ...], n_first: int | None = None
+) -> NDArray[Any]:
     """Read one chunk of an array, verify its checksum and decode it.
 
-    The result may be read-only, and strings are returned as Python objects. Raises
+    The result may be read-only. Strings are returned as Python objects, which is slow, so a caller
+    may ask for only the ``n_first`` of a 1-D chunk. Raises
     CorruptChunkError if the chunk is missing or has changed since it was written, and
     IncompatibleError if it belongs to a party and the caller may not read it.
     """
@@ -347,7 +350,7 @@ def read_chunk(array: ZarrArray, block_id: tuple[int, ...]) -> NDArray[Any]:
         )
 
     try:
-        values = _decode(array, read_file(store, f"{array.path}/{key}"))
+        values = _decode(array, read_file(store, f"{array.path}/{key}"), n_first)
     except FileNotFoundError as error:
         raise explain(
             "is missing. Open the store again if it was overwritten since it was opened. "
@@ -362,7 +365,7 @@ def read_chunk(array: ZarrArray, block_id: tuple[int, ...]) -> NDArray[Any]:
     return values[tuple(map(slice, region_shape(region)))]
 
 
-def _decode(array: ZarrArray, encoded: memoryview) -> NDArray[Any]:
+def _decode(array: ZarrArray, encoded: memoryview, n_first: int | None) -> NDArray[Any]:
     """Verify and decompress one chunk. For numeric data, this is five times as fast as zarr."""
     content = _strip_checksum(encoded)
     is_compressed = len(array.compressors) > 1  # Zarr counts the checksum as a compressor.
@@ -374,7 +377,10 @@ def _decode(array: ZarrArray, encoded: memoryview) -> NDArray[Any]:
         n_texts = _read_uint32(texts, offset=0)
         if _UINT32_BYTES * n_texts > decoded_bytes:
             raise ValueError(f"it holds {decoded_bytes} bytes, too few for {n_texts} strings")
-        return np.reshape(VLenUTF8().decode(texts), array.chunks)
+        if n_first is None:
+            return np.reshape(VLenUTF8().decode(texts), array.chunks)
+        count = min(n_first, n_texts).to_bytes(_UINT32_BYTES, "little")
+        return np.asarray(VLenUTF8().decode(count + texts[_UINT32_BYTES:]))
 
     dtype = array.dtype.newbyteorder("<")
     expected_bytes = math.prod(array.chunks) * dtype.itemsize
