@@ -437,10 +437,11 @@ def test_lazy_sparse_features_are_refused_with_advice():
         TableVectorizer().fit(da.eye(4, chunks=2).map_blocks(scipy.sparse.csr_array))
 
 
-def test_datasets_are_refused_with_advice(tmp_path):
-    dataset = dml.write_dataset(tmp_path / "rows.zarr", np.eye(4), np.arange(4))
-    with pytest.raises(DataError, match="is already numeric"):
-        TableVectorizer().fit(dataset)
+def test_datasets_of_arrays_are_tables_too(tmp_path):
+    X = np.random.default_rng(0).normal(size=(50, 2))
+    dataset = dml.write_dataset(tmp_path / "rows.zarr", X, np.arange(50), chunks=20)
+    found = TableVectorizer().fit_transform(dataset)
+    np.testing.assert_allclose(found.compute(), TableVectorizer().fit_transform(X), atol=1e-6)
 
 
 def test_dask_arrays_are_tables_too():

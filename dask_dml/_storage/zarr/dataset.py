@@ -308,6 +308,7 @@ class Dataset(BaseDataset):
         -----
         New blocks are built in groups, by reading in full every old block that the group overlaps.
         More memory allows larger groups, so fewer old blocks have to be read more than once.
+        Dates and text are copied last, column by column, and from the start if the copy resumes.
         """
         from dask_dml._storage.zarr.rechunk import DatasetArrays, repartition
 
@@ -341,6 +342,9 @@ class Dataset(BaseDataset):
             overwrite=overwrite,
             memory_bytes=memory_bytes,
             callbacks=callbacks,
+            columns={
+                f"{COLUMNS_GROUP}/{j}": own for j, own in enumerate(self._table.arrays.values())
+            },
         )
         return open_single_dataset(location)
 

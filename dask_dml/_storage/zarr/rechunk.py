@@ -10,13 +10,14 @@ on another worker, writes identical bytes. Values are copied as they are stored.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
 from itertools import product
 from typing import Any, NamedTuple
 
+import dask.array as da
 import numpy as np
 from dask.delayed import delayed
 from tqdm import tqdm
@@ -38,7 +39,7 @@ from dask_dml._partitions.collections.compute import (
     current_workers,
     is_cluster,
 )
-from dask_dml._partitions.collections.raw_table import StoredDtype
+from dask_dml._partitions.collections.indexing import cut_rows
 from dask_dml._storage.zarr.atomic_write import explaining_write_errors, staged_write
 from dask_dml._storage.zarr.column_arrays import ColumnArrays
 from dask_dml._storage.zarr.feature_formats import FeatureFormat, SparseFeatures
@@ -111,6 +112,7 @@ def repartition(
     overwrite: bool,
     memory_bytes: int | None,
     callbacks: Sequence[ProgressCallback],
+    columns: Mapping[str, da.Array],
 ) -> None:
     """Copy a dataset to ``location``, with the blocks of ``grid``; see `Dataset.repartition`."""
     stores = [location.store, *(array.store for array in source.arrays.values())]
@@ -143,8 +145,8 @@ def repartition(
         ):
             target.arrays.update(features.create(group, grid, vector_dtypes))
             tasks = _plan_tasks(source, target, n_at_once, window_bytes)
-            tasks += _plan_column_tasks(source, target, manifest.get("table", {}))
             _run(tasks, batch_size, is_local, callbacks)
+            _copy_columns(columns, target, is_local)
             check_all_chunks_arrived(target.arrays, location)
             sample = {
                 name: array for name, array in source.arrays.items() if name.startswith("sample/")
@@ -316,32 +318,12 @@ def _plan_sparse_tasks(
     ]
 
 
-def _plan_column_tasks(
-    source: DatasetArrays, target: DatasetArrays, table: dict[str, Any]
-) -> list[CopyTask]:
-    """Create a task for each new chunk of dates or text, which needs codes of its own."""
-    tasks = []
-    for name, path in table.get("paths", {}).items():
-        new = ColumnArrays.open(target.arrays, path)
-        written = set.intersection(*map(written_chunks, new))
-        copy = partial(
-            _copy_column, ColumnArrays.open(source.arrays, path), new, table["dtypes"][name]
-        )
-        for i, n_rows in enumerate(target.grid.row_chunks):
-            tasks.append(CopyTask(partial(copy, (i,)), _ID_BYTES * n_rows, is_done=(i,) in written))
-    return tasks
-
-
-def _copy_column(
-    source: ColumnArrays, target: ColumnArrays, dtype: StoredDtype, block_id: tuple[int]
-) -> None:
-    shape = source.codes.shape
-    window = chunk_region(shape, target.codes.chunks, block_id)
-    parts = []
-    for (i,) in chunks_overlapping(source.codes.chunks, window):
-        (in_window,) = overlap(chunk_region(shape, source.codes.chunks, (i,)), window)
-        parts.append(source.read(dtype, (i,))[in_window])
-    target.write(block_id, stack_rows(parts))
+def _copy_columns(columns: Mapping[str, da.Array], target: DatasetArrays, is_local: bool) -> None:
+    """Write the dates and text at these paths anew, since each chunk has codes of its own."""
+    for path, column in columns.items():
+        write = delayed(ColumnArrays.open(target.arrays, path).write, pure=False)
+        chunks = cut_rows(column, target.grid.row_chunks).to_delayed()
+        compute_tasks([write((i,), chunk) for i, chunk in enumerate(chunks)], is_local)
 
 
 def _copy_window(source: ZarrArray, target: ZarrArray, window: Region) -> None:

@@ -179,7 +179,9 @@ def test_a_newer_format_asks_for_a_newer_version():
     store = MemoryStore()
     write(store)
     write_manifest(store, read_manifest(resolve_location(store)) | {"format": 99})
-    with pytest.raises(StoreVersionError, match=r"format 99, .* reads 2: open it with the version"):
+    with pytest.raises(
+        StoreVersionError, match=r"format 99, .* reads 2 and 3: open it with the version"
+    ):
         open_dataset(store)
 
 
