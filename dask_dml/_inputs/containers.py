@@ -77,6 +77,7 @@ from dask_dml._partitions.collections.dask_frames import (
     unchanged,
 )
 from dask_dml._partitions.collections.integer_features import widen_integers
+from dask_dml._partitions.collections.raw_columns import RawColumns
 from dask_dml._partitions.values.dtypes import float_type
 from dask_dml._partitions.values.masks import fill_masked, undo_filling, widen_and_fill
 from dask_dml._partitions.values.names import default_names
@@ -708,7 +709,7 @@ class PartyColumns(Stored[OwnedDataset]):
         return add_at_parties(contributions, holders, column_sum.finish, placement, like=pooled)
 
     def divide_columns(self, X: da.Array) -> Sequence[da.Array]:
-        return self.values.parts
+        return list(map(RawColumns.mark_codes, self.values._part_columns, self.values.parts))
 
     def describe(self, source: DaskSource) -> DaskSource:
         regions = self.values.chunk_parties

@@ -6,16 +6,32 @@ from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
+from scipy.sparse import issparse
 from sklearn import get_config
 from sklearn.base import BaseEstimator, MetaEstimatorMixin
 from sklearn.compose import ColumnTransformer
 from sklearn.pipeline import Pipeline
+from sklearn.utils import get_tags
 from sklearn.utils.validation import has_fit_parameter
 
 from dask_dml._inputs.containers import open_if_lazy
+from dask_dml._numerics.matrix.categorical import CategoricalBlock
 from dask_dml._partitions.collections.compute import compute_tasks
+from dask_dml._partitions.collections.conversion import as_standard
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml.errors import PerformanceWarning
+
+
+def as_foreign_input(X: object, model: object, names: list[str] | None = None) -> Any:
+    """Like `as_standard`, but category codes become dense if the model takes nothing sparse."""
+    if isinstance(X, CategoricalBlock) and _needs_dense(model):
+        X = X.toarray()
+    return as_standard(X, names)
+
+
+def _needs_dense(model: object) -> bool:
+    """Whether a model's tags say that it takes no sparse input."""
+    return isinstance(model, BaseEstimator) and not get_tags(model).input_tags.sparse
 
 
 def takes_lazy_data(value: Any) -> bool:
@@ -62,10 +78,14 @@ def to_memory(*given: object) -> list[Any]:
 
 
 def arguments_to_memory(
-    X: object, y: object, params: Mapping[str, Any]
+    model: object, X: object, y: object, params: Mapping[str, Any]
 ) -> tuple[Any, Any, dict[str, Any]]:
-    """Apply `to_memory` to X, y and the keyword arguments of a call, all together."""
+    """Apply `to_memory` to X, y and the keyword arguments of a model's call, all together."""
+    container = open_if_lazy(X)
+    looks_dense = isinstance(getattr(container.collection, "_meta", None), np.ndarray)
     X, y, *values = to_memory(X, y, *params.values())
+    if looks_dense and issparse(X) and _needs_dense(model):  # Its blocks had category codes.
+        X = as_standard(X.toarray(), container.names)
     return X, y, dict(zip(params, values, strict=True))
 
 

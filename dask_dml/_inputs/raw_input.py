@@ -79,8 +79,12 @@ def match_dataset(model: BaseEstimator, X: object) -> object:
     own = dataset._raw_columns
     if fitted is None:  # A model of version 0.1 has no features for blanks.
         fitted = replace(own.without_blanks(own.encoded), has_nan_blanks=bool(own.one_hot))
-        if fitted == own or list(getattr(step, "feature_names_in_", ())) != fitted.feature_names:
+        features = list(getattr(step, "feature_names_in_", ()))
+        if not own.encoded or sorted(features) != sorted(fitted.feature_names):
             return X
+        if features != fitted.feature_names:  # Its store had the categories among the numbers.
+            fitted = RawColumns.of_features(features, one_hot=fitted.encoded, categorical={})
+            fitted = replace(fitted, has_nan_blanks=True, dtype=own.dtype)
     # A dataset without the raw columns may hold their features, which the model checks itself.
     may_hold_features = not (own.encoded or set(own.names).issuperset(fitted.names))
     if fitted == own or may_hold_features:

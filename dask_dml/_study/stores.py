@@ -43,10 +43,11 @@ def pretending() -> AbstractContextManager[None]:
 class SiteStore(DatasetView):
     """A party's store, as far as all sites know it. Only at that party do its arrays have rows."""
 
-    storage: str
     uid: str
     _has_amounts: bool
     hides_classes: bool  # whether some are too rare to be named
+
+    storage = "dense"  # or codes, but never sparse
 
 
 def exchange_stores(exit: Exit, store: Dataset) -> tuple[dict[str, SiteStore], list[str]]:
@@ -61,7 +62,7 @@ def exchange_stores(exit: Exit, store: Dataset) -> tuple[dict[str, SiteStore], l
     stored_columns = store._raw_columns
     # A store may also list values of rows that were dropped. Those are never named.
     category_counts = _count_categories(store, stored_columns)
-    columns = stored_columns.with_categories(
+    columns = stored_columns.with_codes().with_categories(
         {column: list(counts) for column, counts in category_counts.items()}
     )
     class_counts = Counter() if list_classes(store) is None else _count_classes(store.y)
@@ -81,9 +82,7 @@ def exchange_stores(exit: Exit, store: Dataset) -> tuple[dict[str, SiteStore], l
 
     description = {
         "columns": list(columns.names),
-        "one_hot": columns.one_hot,
         "categorical": columns.categorical,
-        "has_nan_blanks": columns.has_nan_blanks,
         "dtype": columns.dtype,
         "row_chunks": store.grid.row_chunks,
         "target": store.target or "y",
@@ -151,12 +150,10 @@ def _check_description(description: Any) -> dict[str, Any]:
 
     columns = description["columns"]
     expect_distinct(columns, str)
-    encodings = [description["one_hot"], description["categorical"]]
-    expect_list(encodings, dict)
-    one_hot, categorical = encodings
-    n_plain = len(columns) - len(categorical)
-    expect(columns[n_plain:] == list(categorical) and set(one_hot) <= set(columns[:n_plain]))
-    for categories in (*one_hot.values(), *categorical.values()):
+    categorical = description["categorical"]
+    expect(type(categorical) is dict)
+    expect(columns[len(columns) - len(categorical) :] == list(categorical))
+    for categories in categorical.values():
         expect_distinct(categories, str, int, float, bool, type(None))
 
     row_chunks = description["row_chunks"]
@@ -165,8 +162,7 @@ def _check_description(description: Any) -> dict[str, Any]:
         len(row_chunks) <= _MAX_CHUNKS and 0 < min(row_chunks) <= max(row_chunks) < _MAX_CHUNK_ROWS
     )
     expect(description["dtype"] in ("float32", "float64") and type(description["target"]) is str)
-    flags = [description[name] for name in ("has_nan_blanks", "hides_classes", "is_weighted")]
-    expect_list(flags, bool)
+    expect_list([description["hides_classes"], description["is_weighted"]], bool)
     class_type = {"bool": bool, "int64": int, "float64": float, "object": str}[
         description["target_dtype"]
     ]
@@ -180,9 +176,7 @@ def _make_stand_in(party: str, description: dict[str, Any], own: RawColumns) -> 
     columns = replace(
         own,  # Models read new CSV files as this site has read its own.
         names=description["columns"],
-        one_hot=description["one_hot"],
         categorical=description["categorical"],
-        has_nan_blanks=description["has_nan_blanks"],
         dtype=description["dtype"],
     )
     row_chunks = tuple(description["row_chunks"])
@@ -216,7 +210,6 @@ def _make_stand_in(party: str, description: dict[str, Any], own: RawColumns) -> 
         classes=classes,
         url=party,
         _raw_columns=columns,
-        storage="categorical" if sizes else "dense",
         uid=party,
         _has_amounts=classes is None and not description["hides_classes"],
         hides_classes=description["hides_classes"],

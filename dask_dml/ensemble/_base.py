@@ -26,6 +26,7 @@ from dask_dml._numerics.loss.losses import LinkFunction, Loss
 from dask_dml._numerics.matrix.operations import BlockMatrix, as_dense
 from dask_dml._partitions.blocks.block_source import ArraySource, Source, keep_loaded
 from dask_dml._partitions.blocks.parties.access import MIN_GROUP_ROWS
+from dask_dml._partitions.collections.base_dataset import BaseDataset
 from dask_dml._partitions.collections.conversion import lazy_arrays, unwrap_array
 from dask_dml._partitions.collections.dask_arrays import (
     RowArray,
@@ -250,7 +251,7 @@ class TreeEstimator(RunParameters, Estimator):
     def _open_training(self, X: object, y: object, sample_weight: object) -> Rows:
         if self.warm_start:
             check_coordinates(self, X)
-        return open_rows(X, y, sample_weight)
+        return open_rows(X._with_codes() if isinstance(X, BaseDataset) else X, y, sample_weight)
 
     def _grow(
         self, rows: Rows, make_solver: Callable[[TrainingSetup], EnsembleSolver], **inputs: object

@@ -10,11 +10,10 @@ import pandas as pd
 from numpy.typing import NDArray
 from sklearn.base import BaseEstimator, is_classifier, is_regressor
 
-from dask_dml._inputs.interop import takes_lazy_data
+from dask_dml._inputs.interop import as_foreign_input, takes_lazy_data
 from dask_dml._inputs.raw_input import match_dataset
 from dask_dml._inputs.rows import Rows, open_rows
 from dask_dml._numerics.matrix.categorical import CategoricalBlock
-from dask_dml._partitions.collections.conversion import as_standard
 from dask_dml._tables.encoding.encoders import NamedBlock
 from dask_dml._utils.pipelines import is_wrapper, iter_steps, list_first_steps
 from dask_dml.metrics._nested_models import check_whole_frame, copy_for_blocks, is_vectorizer
@@ -107,4 +106,4 @@ def as_model_input(X: object, model: BaseEstimator, names: list[str] | None) -> 
     if isinstance(X, CategoricalBlock) and names and takes_lazy_data(list_first_steps(model)[0]):
         # This package's estimators take category codes, which saves expanding them.
         return NamedBlock.of_block(X, pd.Index(names, dtype=object))
-    return as_standard(X, names)
+    return as_foreign_input(X, model, names)

@@ -113,7 +113,7 @@ def _open_data(
             y = PartyColumn.wrap(y, X)
             params = {name: PartyColumn.wrap(value, X) for name, value in params.items()}
         if not stays_lazy:
-            X, y, params = arguments_to_memory(X, y, params)
+            X, y, params = arguments_to_memory(estimator, X, y, params)
         yield X, y, params
 
 
@@ -207,7 +207,7 @@ class _SearchMixin(FitsNearWorkers):
             y = rows.dataset.y if y is None else y
         if takes_lazy_data(self.best_estimator_):
             return BaseSearchCV.score(self._with_lazy_scorers(), X, y, **params)
-        X, y, params = arguments_to_memory(X, y, params)
+        X, y, params = arguments_to_memory(self.best_estimator_, X, y, params)
         return BaseSearchCV.score(self, X, y, **params)
 
     def _with_lazy_scorers(self) -> Self:

@@ -308,7 +308,7 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         """Open the training data, and record its text columns and decimal separators."""
         dataset = open_dataset_of(X)
         if dataset is not None:
-            dataset = self._choose_columns(dataset)
+            dataset = self._choose_columns(dataset._with_codes())
             X = dataset
         remember_raw_columns(self, dataset)
         self._n_one_hot = self._count_one_hot(X)

@@ -35,13 +35,19 @@ from dask_dml._engine.query import Block
 from dask_dml._fit_wrapper import FitsNearWorkers
 from dask_dml._inputs.containers import container_of
 from dask_dml._inputs.coordinates import check_coordinates, remember_coordinates
-from dask_dml._inputs.interop import arguments_to_memory, route_weights, takes_lazy_data, to_memory
+from dask_dml._inputs.interop import (
+    arguments_to_memory,
+    as_foreign_input,
+    route_weights,
+    takes_lazy_data,
+    to_memory,
+)
 from dask_dml._inputs.raw_input import get_raw_columns, read_like_training, remember_raw_columns
 from dask_dml._inputs.rows import Rows, open_rows
 from dask_dml._partitions.blocks.block_source import DaskSource, dask_source
 from dask_dml._partitions.collections.base_dataset import BaseDataset
 from dask_dml._partitions.collections.compute import compute_tasks, snapshot_function
-from dask_dml._partitions.collections.conversion import as_standard, lazy_arrays
+from dask_dml._partitions.collections.conversion import lazy_arrays
 from dask_dml._partitions.collections.coordinates import read_coordinates
 from dask_dml._partitions.collections.dask_arrays import (
     align_row_chunks,
@@ -176,8 +182,8 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
             return method(dataset, y, **options)  # It keeps the store's columns itself.
         names = _dataset_names(X)
         options = route_weights(self.estimator, rows.sample_weight, options)
-        X, y, options = arguments_to_memory(rows.X, rows.y, options)
-        X = as_standard(X, names)
+        X, y, options = arguments_to_memory(self.estimator, rows.X, rows.y, options)
+        X = as_foreign_input(X, self.estimator, names)
         result = method(X, y, **options)
         remember_coordinates(self, rows.coordinates)
         remember_raw_columns(self, dataset)
@@ -207,8 +213,8 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
         if rows.is_lazy and scoring is None and takes_lazy_data(model):
             return scorer(model, X, y, **weight_kwargs)  # calls the model's own `score`
         names = self._block_names(X)
-        X, y, weight_kwargs = arguments_to_memory(rows.X, rows.y, weight_kwargs)
-        return scorer(model, as_standard(X, names), y, **weight_kwargs)
+        X, y, weight_kwargs = arguments_to_memory(model, rows.X, rows.y, weight_kwargs)
+        return scorer(model, as_foreign_input(X, model, names), y, **weight_kwargs)
 
     def set_output(self, *, transform: Any = None) -> Self:
         """Set the output container of `transform`, as in scikit-learn."""
@@ -258,7 +264,7 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
         """Encode raw rows for an estimator of another package that was fitted on a store."""
         X = read_like_training(self, X)
         if isinstance(X, NamedBlock) and get_raw_columns(self) is not None:
-            return as_standard(X.plain, self._block_names(X))
+            return as_foreign_input(X.plain, self._model, self._block_names(X))
         return X
 
     def _map(self, method: str, X: object) -> object:
@@ -564,7 +570,7 @@ def _apply(
 
     If X has no rows, return ``empty`` instead, since scikit-learn rejects empty input.
     """
-    return getattr(model, method)(as_standard(X, names)) if X.shape[0] else empty
+    return getattr(model, method)(as_foreign_input(X, model, names)) if X.shape[0] else empty
 
 
 def _make_dummy_row(blocks: da.Array, frame: Any) -> object:
@@ -619,7 +625,7 @@ def _fit_block(
     shape: tuple[int, ...] = (),
 ) -> BaseEstimator:
     """Call `partial_fit` for a block. A ``shape`` restores samples, such as images, from rows."""
-    X = block.X.reshape(-1, *shape) if shape else as_standard(block.X)
+    X = block.X.reshape(-1, *shape) if shape else as_foreign_input(block.X, model)
     weight = block.sample_weight
     arguments = options if weight is None else {**options, "sample_weight": weight}
     model.partial_fit(X, block.y if has_target else None, **arguments)

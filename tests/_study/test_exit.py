@@ -77,9 +77,7 @@ def test_by_default_a_site_receives_only_the_documented_list_and_random_shares(c
     assert terms == {"allows": [], "min_rows": 10}
     assert description == {
         "columns": ["age", "dose", "visits", "diabetes"],
-        "one_hot": {},
         "categorical": {"diabetes": ["none"]},
-        "has_nan_blanks": False,
         "dtype": "float64",
         "row_chunks": [160],
         "target": "ill",

@@ -143,6 +143,8 @@ class CategoricalBlock(NDArrayOperatorsMixin):
         values = np.ones(is_stored.shape, dtype=self.dtype)
         values[:, :n_numbers] = self.numbers
         indptr = np.concatenate([[0], np.cumsum(is_stored.sum(axis=1))])
+        if indptr[-1] <= np.iinfo(np.int32).max:  # scikit-learn's SGD takes no wider indices.
+            indptr = indptr.astype(np.int32)
         return scipy.sparse.csr_array((values[is_stored], columns[is_stored], indptr), self.shape)
 
     @property

@@ -138,7 +138,7 @@ class BaseDataset:
         unencoded = self.unencoded_columns
         replace(raw, names=[*raw.names, *unencoded]).check_selection(columns)
         names = list(map(str, columns))
-        view: Any = self._with_columns(raw.select(names).without(unencoded))
+        view: Any = self._select(raw.select(names).without(unencoded))
         selected: BaseDataset = replace(view, _table=self._table.select(names, self.target))
         return selected
 
@@ -198,6 +198,14 @@ class BaseDataset:
     def _with_columns(self, columns: RawColumns) -> BaseDataset:
         """Return a view with some of the columns, which may have other categories."""
         raise NotImplementedError
+
+    def _select(self, columns: RawColumns) -> BaseDataset:
+        """Like `_with_columns`, but their order may yield to the way in which they are stored."""
+        return self._with_columns(columns)
+
+    def _with_codes(self) -> BaseDataset:
+        """Return a view whose whole rows keep the stored codes, perhaps in another order."""
+        return self
 
     def _require_classes(self, y: ArrayLike, operation: str) -> ArrayLike:
         """Return a target whose classes reveal no party's amounts, or raise DataError."""

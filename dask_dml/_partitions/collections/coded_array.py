@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -9,9 +10,18 @@ import dask.array as da
 import numpy as np
 from dask.array.core import finalize
 from dask.array.dispatch import concatenate_lookup
+from scipy.sparse import hstack, issparse
 
 from dask_dml._numerics.matrix.categorical import CategoricalBlock
-from dask_dml._numerics.matrix.operations import as_dense, stack_columns, stack_rows
+from dask_dml._numerics.matrix.operations import (
+    as_csr,
+    as_dense,
+    matrix_nbytes,
+    stack_columns,
+    stack_rows,
+)
+
+_SPARSE_RATIO = 4  # A matrix with more columns for each stored value is better kept sparse.
 
 
 class CodedArray(da.Array):
@@ -66,6 +76,11 @@ def get_group_sizes(X: object) -> tuple[int, ...]:
     return X.group_sizes if isinstance(X, CodedArray) else ()
 
 
+def count_stored(X: da.Array) -> int:
+    """Return how many values a sample has in the blocks of an array that is not sparse."""
+    return X.n_stored if isinstance(X, CodedArray) else math.prod(X.shape[1:])
+
+
 def _finalize(blocks: list[Any]) -> object:
     return as_dense(finalize(blocks))
 
@@ -79,7 +94,7 @@ class _Piece:
         self.block = block
 
     def __sizeof__(self) -> int:
-        return int(self.block.nbytes)
+        return matrix_nbytes(self.block)
 
     def __getitem__(self, key: tuple[slice, slice]) -> _Piece:
         rows, columns = key
@@ -110,4 +125,17 @@ def _unwrap(piece: _Piece) -> object:
 @concatenate_lookup.register(_Piece)
 def _concatenate(pieces: Sequence[_Piece], axis: int = 0) -> _Piece:
     blocks = [piece.block for piece in pieces]
-    return _Piece(stack_rows(blocks) if axis == 0 else stack_columns(blocks))
+    return _Piece(stack_rows(blocks) if axis == 0 else _join_columns(blocks))
+
+
+def _join_columns(blocks: Sequence[Any]) -> object:
+    """Keep the codes if no numbers follow them, as they may among parties, or else save memory."""
+    is_coded = [isinstance(block, CategoricalBlock) for block in blocks]
+    n_numbers = [getattr(block, "numbers", block).shape[1] for block in blocks]
+    is_sparse = any(map(issparse, blocks))
+    if not (is_sparse or (any(is_coded) and any(n_numbers[is_coded.index(True) + 1 :]))):
+        return stack_columns(blocks)
+    n_stored = sum(n_numbers) + sum(len(getattr(block, "sizes", ())) for block in blocks)
+    if is_sparse or sum(block.shape[1] for block in blocks) > _SPARSE_RATIO * n_stored:
+        return hstack(list(map(as_csr, blocks)), format="csr")
+    return np.hstack(list(map(as_dense, blocks)))

@@ -16,6 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dask_dml._numerics.matrix.categorical import NO_CATEGORY, CategoricalBlock
+from dask_dml._partitions.collections.coded_array import CodedArray
 from dask_dml._partitions.collections.dask_arrays import has_column_chunks, with_whole_samples
 from dask_dml._partitions.values.dtypes import category_name
 from dask_dml._utils.objects import index_by_value, shorten_reprs
@@ -36,7 +37,9 @@ class RawColumns:
     """How a table's columns become features.
 
     - ``names``: all columns, in the order of their features. Those in ``categorical`` come last.
-    - ``one_hot``, ``categorical``: the categories of the columns that `ingest` has encoded.
+    - ``categorical``: the categories of the columns that blocks hold as codes.
+    - ``one_hot``: those of the columns whose features stand among the numbers, as dense columns.
+      That is so in a join of parties' columns, and in stores and models of version 0.2 or older.
     - ``fills``: for some of these, the category that an imputer gives to blanks.
     - ``has_nan_blanks``: whether ``one_hot`` columns have NaN for blanks, as in version 0.1.
     - ``dtype``: that of the features.
@@ -70,7 +73,10 @@ class RawColumns:
 
     @classmethod
     def side_by_side(cls, parts: Sequence[RawColumns]) -> RawColumns:
-        """Join the columns of parties. Each party's features stay together, so none are codes."""
+        """Join the columns of parties. Codes remain only if no other party has columns."""
+        filled = [part for part in parts if part.names]
+        if len(filled) == 1:
+            return filled[0]
         return cls(
             names=[name for part in parts for name in part.names],
             one_hot={name: each for part in parts for name, each in part.encoded.items()},
@@ -173,6 +179,22 @@ class RawColumns:
             one_hot={name: categories.get(name, own) for name, own in self.one_hot.items()},
             categorical={name: categories.get(name, own) for name, own in self.categorical.items()},
         )
+
+    def with_codes(self) -> RawColumns:
+        """Hold all categories as codes, as `ingest` does."""
+        coded = replace(self, one_hot={}, categorical=self.encoded, has_nan_blanks=False)
+        return coded.select(self.names) if self.one_hot else self
+
+    def arrange(self, names: Sequence[str]) -> RawColumns:
+        """Keep some columns in exactly this order, as dense features if codes would not be last."""
+        selected = self.select(names)
+        if selected.names == list(names):
+            return selected
+        return replace(selected, names=names, one_hot=selected.encoded, categorical={})
+
+    def mark_codes(self, X: da.Array) -> da.Array:
+        """Return the features of these columns as an array that keeps their codes, if any."""
+        return CodedArray.wrap(X, self.n_stored) if self.categorical else X
 
     def without_blanks(self, columns: Collection[str]) -> RawColumns:
         """Remove the category of blanks from some of the encoded columns."""

@@ -26,6 +26,8 @@ from dask_dml.errors import DataError, DataWarning
 def unite_columns(by_party: Mapping[str, RawColumns]) -> RawColumns:
     """Return the first party's columns with the categories of all, or raise DataError."""
     first, *others = by_party.values()
+    if any(other.one_hot.keys() != first.one_hot.keys() for other in others):
+        first, *others = (own.with_codes() for own in by_party.values())  # Some stores are old.
     if any(other != first for other in others):
         check_same_columns(by_party)
     united = {}
@@ -35,7 +37,7 @@ def unite_columns(by_party: Mapping[str, RawColumns]) -> RawColumns:
         united[column] = _unite(list(categories.values()))
     return replace(
         first.with_categories(united),
-        has_nan_blanks=any(own.has_nan_blanks for own in by_party.values()),
+        has_nan_blanks=any(own.has_nan_blanks for own in (first, *others)),
         na_values=list_shared_na_values([first, *others]),
     )
 
@@ -44,8 +46,7 @@ def check_same_columns(by_party: Mapping[str, RawColumns]) -> None:
     """Raise DataError unless all parties have the same columns, and have encoded the same ones."""
     kinds = {
         party: dict.fromkeys(columns.names, "numbers")
-        | dict.fromkeys(columns.one_hot, "categories (one_hot=)")
-        | dict.fromkeys(columns.categorical, "categories (categorical=)")
+        | dict.fromkeys(columns.encoded, "categories")
         for party, columns in by_party.items()
     }
     first, *others = kinds

@@ -13,8 +13,10 @@ from typing import TYPE_CHECKING, Any, NoReturn, Self
 import dask.array as da
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
+from scipy.sparse import issparse
 
 from dask_dml._numerics.matrix.categorical import coded_row_nbytes
+from dask_dml._numerics.matrix.operations import stack_columns
 from dask_dml._partitions.blocks.parties.access import MIN_GROUP_ROWS, amounts_error, are_amounts
 from dask_dml._partitions.blocks.parties.results import PartyArray, Placement
 from dask_dml._partitions.collections.base_dataset import BaseDataset, Parties
@@ -22,12 +24,14 @@ from dask_dml._partitions.collections.chunking import BlockGrid, Layout, as_html
 from dask_dml._partitions.collections.coded_array import get_group_sizes
 from dask_dml._partitions.collections.dask_arrays import concatenate_columns
 from dask_dml._partitions.collections.indexing import (
+    DatasetRows,
     DatasetView,
     choose_row_chunks,
     select_indices,
     select_rows,
     take_chunked,
     take_view,
+    view_all_rows,
 )
 from dask_dml._partitions.collections.raw_columns import RawColumns, rearrange
 from dask_dml._partitions.collections.raw_table import RawTable
@@ -273,12 +277,42 @@ class OwnedDataset(JoinedDataset):
         """For each row chunk, the name of the party that holds its target."""
         return tuple(parties[self.target_part].name for parties in self.chunk_parties)
 
-    def _with_columns(self, columns: RawColumns) -> OwnedDataset:
+    def _select(self, columns: RawColumns) -> OwnedDataset:
+        coded = {name for own in self._part_columns for name in own.categorical}
+        return self._rearrange_parts(columns.select(sorted(columns.names, key=coded.__contains__)))
+
+    def _with_columns(self, columns: RawColumns) -> BaseDataset:  # type: ignore[override]
+        """Return these columns. Where each party's cannot stay together, pool them if allowed."""
+        rearranged = self._rearrange_parts(columns)
+        if self.parties is None and rearranged._raw_columns != columns:
+            return self._pool()._with_columns(columns)
+        return rearranged
+
+    def _with_codes(self) -> BaseDataset:
+        has_sparse_parts = any(issparse(part._meta) for part in self.parts)
+        has_codes = any(own.categorical for own in self._part_columns)
+        return self._pool() if has_codes and not (self.parties or has_sparse_parts) else self
+
+    def _pool(self) -> DatasetRows:
+        """Return blocks of whole rows, with the codes of all parties after their numbers."""
+        columns = self._raw_columns.with_codes()
+        pairs = zip(self.parts, self._part_columns, strict=True)
+        X = da.map_blocks(
+            _pool_blocks,
+            *(rearrange(part, own, own.with_codes()) for part, own in pairs if own.names),
+            chunks=(self.grid.row_chunks, (self.n_columns,)),
+            meta=np.empty((0, 0), self._matrix.dtype),
+        )
+        pooled = replace(self, _matrix=X, feature_names=columns.feature_names, _raw_columns=columns)
+        return view_all_rows(pooled)
+
+    def _rearrange_parts(self, columns: RawColumns) -> OwnedDataset:
         parts = []
         part_columns = []
         for part, own in zip(self.parts, self._part_columns, strict=True):
             kept = list(filter(set(own.names).__contains__, columns.names))
-            wanted = replace(own.select(kept).with_categories(columns.encoded), fills=columns.fills)
+            wanted = own.arrange(kept).with_categories(columns.encoded)
+            wanted = replace(wanted, fills=columns.fills)
             part_columns.append(wanted)
             parts.append(rearrange(part, own, wanted))
         return self._with_parts(parts, part_columns)
@@ -374,6 +408,10 @@ class OwnedDataset(JoinedDataset):
             self.target_party.name,
             self.ids is None,
         )
+
+
+def _pool_blocks(*blocks: Any) -> Any:
+    return stack_columns([block.toarray() if issparse(block) else block for block in blocks])
 
 
 def join_part_columns(parts: Sequence[RawColumns]) -> RawColumns:

@@ -567,8 +567,9 @@ def describe_formats(dataset: Dataset) -> dict[str, str]:
     if dataset.y is not None:
         kind = "numbers" if dataset.y.dtype.kind in "biuf" else "labels"
         target = f"{dataset.target or 'y'!r} with {kind}"
+    storage = "sparse" if dataset.storage == "sparse" else "dense"  # `unite_columns` sees to codes.
     return {
-        "features": f"{dataset.storage} {working_type(dataset._matrix.dtype)}",
+        "features": f"{storage} {working_type(dataset._matrix.dtype)}",
         "sample shapes": str(dataset.sample_shape) if len(dataset.sample_shape) > 1 else "flat",
         "targets": target,
         "weights": "none" if dataset.sample_weight is None else "sample_weight",

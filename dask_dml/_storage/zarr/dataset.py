@@ -368,7 +368,8 @@ class Dataset(BaseDataset):
             ``total_bytes``, ``workers``, ``worker_bytes`` (least and most data on any worker) and
             ``advice`` (suggested changes).
         """
-        return Overview.of_blocks(self.grid, self.layout, self.block_nbytes, current_workers())
+        grid = replace(self.grid, column_chunks=self._features.count_stored_columns(self.grid))
+        return Overview.of_blocks(grid, self.layout, self.block_nbytes, current_workers())
 
     def _repr_html_(self) -> str:
         down, across = self.grid.shape

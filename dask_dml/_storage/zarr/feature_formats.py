@@ -152,6 +152,10 @@ class FeatureFormat:
         row_nbytes = grid.n_columns * working_type(self.dtype).itemsize
         return tuple(n * row_nbytes for n in grid.row_chunks)
 
+    def count_stored_columns(self, grid: BlockGrid) -> tuple[int, ...]:
+        """Return the width of each block as ``chunks`` counts it."""
+        return grid.column_chunks
+
     def column_block_nbytes(self, grid: BlockGrid) -> list[float]:
         """Return the in-memory size in bytes of each block, in row-major order."""
         return block_sizes(grid.column_chunks, self.block_nbytes(grid))
@@ -340,6 +344,9 @@ class CategoricalFeatures(FeatureFormat):
         row_bytes = coded_row_nbytes(self.dtype, self.n_numbers, len(self.sizes))
         return tuple(n * row_bytes for n in grid.row_chunks)
 
+    def count_stored_columns(self, grid: BlockGrid) -> tuple[int, ...]:
+        return (self.n_stored,)
+
     def manifest(self) -> dict[str, Any]:
         return {"numbers": self.n_numbers, "categories": self.categories}
 
@@ -396,6 +403,9 @@ class CategoricalColumns(CategoricalFeatures):
         no_numbers = np.empty((len(values), 0), self.dtype)
         codes = np.ascontiguousarray(values, np.int32)
         return CategoricalBlock(no_numbers, codes, self._code_sizes[index[1]])
+
+    def count_stored_columns(self, grid: BlockGrid) -> tuple[int, ...]:
+        return (*self._number_widths, *map(len, self._code_sizes))
 
     def column_block_nbytes(self, grid: BlockGrid) -> list[float]:
         row_nbytes = [coded_row_nbytes(self.dtype, width, 0) for width in self._number_widths]

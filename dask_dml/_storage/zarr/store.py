@@ -67,6 +67,7 @@ T = TypeVar("T")
 
 FORMAT = 2
 # A store with this group gets the next format, since older versions would overlook its columns.
+# So does one whose codes are split into blocks of columns, which they would misread.
 COLUMNS_GROUP = "columns"
 _FORMAT_WITH_COLUMNS = 3
 _KEY = "dask_dml"
@@ -287,8 +288,9 @@ def mark_complete(
     existing: Any = group.attrs.asdict()[_KEY]
     checksums = map_requests(lambda name: _read_metadata(group.store, name)[1], names)
     has_columns = any(name.startswith(f"{COLUMNS_GROUP}/") for name in names)
+    has_split_codes = kind == "dataset" and "width" in manifest.get("features", {})
     complete = {
-        "format": _FORMAT_WITH_COLUMNS if has_columns else FORMAT,
+        "format": _FORMAT_WITH_COLUMNS if has_columns or has_split_codes else FORMAT,
         "kind": kind,
         "state": "complete",
         "written_by": f"dask_dml {__version__}",

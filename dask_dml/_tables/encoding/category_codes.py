@@ -25,7 +25,6 @@ from dask_dml._partitions.collections.base_dataset import BaseDataset
 from dask_dml._partitions.collections.chunking import BlockGrid
 from dask_dml._partitions.collections.compute import snapshot_function
 from dask_dml._partitions.collections.conversion import is_any_frame, is_frame
-from dask_dml._partitions.collections.dask_arrays import has_column_chunks
 from dask_dml._partitions.collections.dask_frames import (
     get_dataset,
     get_meta,
@@ -369,7 +368,7 @@ class FrameCategories:
         """Return a copy of a dataset in which each one-hot encoded column is a column of codes."""
         table = get_table_meta(dataset)
         names = list(table.columns)
-        encoded = view_all_rows(dataset) if has_column_chunks(dataset.X) else copy(dataset)
+        encoded = view_all_rows(dataset) if dataset.parties is None else copy(dataset)
         X = encoded.X
         dtypes = [dtype for dtype in table.dtypes if isinstance(dtype, pd.CategoricalDtype)]
         encode = snapshot_function(partial(self._encode_block, names, dtypes))
