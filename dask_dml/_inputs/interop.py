@@ -16,6 +16,7 @@ from sklearn.utils.validation import has_fit_parameter
 
 from dask_dml._inputs.containers import open_if_lazy
 from dask_dml._numerics.matrix.categorical import CategoricalBlock
+from dask_dml._numerics.matrix.operations import as_dense
 from dask_dml._partitions.collections.compute import compute_tasks
 from dask_dml._partitions.collections.conversion import as_standard
 from dask_dml._utils.call_site import warn_at_call_site
@@ -85,7 +86,7 @@ def arguments_to_memory(
     looks_dense = isinstance(getattr(container.collection, "_meta", None), np.ndarray)
     X, y, *values = to_memory(X, y, *params.values())
     if looks_dense and issparse(X) and _needs_dense(model):  # Its blocks had category codes.
-        X = as_standard(X.toarray(), container.names)
+        X = as_standard(as_dense(X), container.names)
     return X, y, dict(zip(params, values, strict=True))
 
 

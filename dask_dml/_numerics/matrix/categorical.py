@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partialmethod
 from itertools import pairwise
 from typing import Any
 
 import numpy as np
 import scipy.sparse
-from numpy.lib.mixins import NDArrayOperatorsMixin
 from numpy.typing import DTypeLike, NDArray
 
 from dask_dml import _kernels
@@ -23,7 +23,7 @@ _CSR_ARRAYS = ("data", "indices", "indptr")
 
 
 @dataclass(frozen=True, eq=False)
-class CategoricalBlock(NDArrayOperatorsMixin):
+class CategoricalBlock:
     """A matrix of numeric columns, followed by the one-hot encoding of categorical features.
 
     Each categorical feature corresponds to a *group* of one-hot columns, but only its integer codes
@@ -38,7 +38,6 @@ class CategoricalBlock(NDArrayOperatorsMixin):
     sizes: tuple[int, ...]  # number of categories of each categorical feature
 
     ndim = 2
-    __hash__ = object.__hash__
 
     @property
     def shape(self) -> tuple[int, int]:
@@ -176,6 +175,17 @@ class CategoricalBlock(NDArrayOperatorsMixin):
         bundles = self.codes[:n_bundled].reshape(-1, _BUNDLE * len(self.sizes))
         extreme_bundle = extreme.reduce(bundles).reshape(_BUNDLE, -1)
         return np.asarray(extreme.reduce(np.vstack([extreme_bundle, leftover])))
+
+
+def _operate_densely(block: CategoricalBlock, operator: str, *others: object) -> object:
+    return getattr(block.toarray(), operator)(*others)
+
+
+# Dask applies the operators of a dataset's `X` to its blocks.
+_ARITHMETIC = ("add", "sub", "mul", "truediv", "floordiv", "mod", "pow")
+_REFLECTED = tuple(f"r{name}" for name in _ARITHMETIC)
+for _name in (*_ARITHMETIC, *_REFLECTED, "neg", "abs", "eq", "ne", "lt", "le", "gt", "ge"):
+    setattr(CategoricalBlock, f"__{_name}__", partialmethod(_operate_densely, f"__{_name}__"))
 
 
 class CodedMatrix(scipy.sparse.csr_matrix):  # XGBoost and LightGBM do not accept `csr_array`.
