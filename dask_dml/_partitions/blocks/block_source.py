@@ -43,7 +43,7 @@ from dask_dml._numerics.matrix.operations import (
     matrix_nbytes,
 )
 from dask_dml._partitions.collections.chunking import MIN_PARTS, choose_grid, split_rows
-from dask_dml._partitions.collections.coded_array import CodedArray, count_stored
+from dask_dml._partitions.collections.coded_array import CodedArray, get_group_sizes
 from dask_dml._partitions.collections.compute import compute, to_parts
 from dask_dml._partitions.collections.dask_arrays import (
     align_row_chunks,
@@ -617,8 +617,7 @@ def merge_column_blocks(source: DaskSource, is_recut: bool) -> DaskSource:
     With ``is_recut``, the rows are also rechunked to a size that spreads well over several workers.
     """
     X = source.parts[0] if len(source.parts) == 1 else concatenate_columns(source.parts)
-    if any(isinstance(part, CodedArray) for part in source.parts):
-        X = CodedArray.wrap(X, sum(map(count_stored, source.parts)))
+    X = CodedArray.wrap(X, sum(map(get_group_sizes, source.parts), ()))
     row_chunks = X.chunks[0]
     if is_recut:
         value_nbytes = sum(source.block_nbytes) / max(math.prod(X.shape), 1)

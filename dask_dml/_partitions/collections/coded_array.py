@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -63,7 +62,7 @@ class CodedArray(da.Array):
 
     def rechunk(self, *args: Any, **options: Any) -> da.Array:
         """Change the chunks, and keep the codes."""
-        if super().rechunk(*args, **options) is self:
+        if super().rechunk(*args, **options).name == self.name:
             return self
         pieces = self.map_blocks(_Piece, meta=self._meta)
         # Dask's other method, P2P, needs NumPy arrays.
@@ -74,11 +73,6 @@ class CodedArray(da.Array):
 def get_group_sizes(X: object) -> tuple[int, ...]:
     """Return the ``group_sizes`` of a `CodedArray`, and nothing for any other value."""
     return X.group_sizes if isinstance(X, CodedArray) else ()
-
-
-def count_stored(X: da.Array) -> int:
-    """Return how many values a sample has in the blocks of an array that is not sparse."""
-    return X.n_stored if isinstance(X, CodedArray) else math.prod(X.shape[1:])
 
 
 def _finalize(blocks: list[Any]) -> object:

@@ -194,7 +194,7 @@ class RawColumns:
 
     def mark_codes(self, X: da.Array) -> da.Array:
         """Return the features of these columns as an array that keeps their codes, if any."""
-        return CodedArray.wrap(X, self.n_stored) if self.categorical else X
+        return CodedArray.wrap(X, tuple(map(len, self.categorical.values())))
 
     def without_blanks(self, columns: Collection[str]) -> RawColumns:
         """Remove the category of blanks from some of the encoded columns."""

@@ -25,9 +25,7 @@ from dask_dml.errors import DataError, DataWarning
 
 def unite_columns(by_party: Mapping[str, RawColumns]) -> RawColumns:
     """Return the first party's columns with the categories of all, or raise DataError."""
-    first, *others = by_party.values()
-    if any(other.one_hot.keys() != first.one_hot.keys() for other in others):
-        first, *others = (own.with_codes() for own in by_party.values())  # Some stores are old.
+    first, *others = (own.with_codes() for own in by_party.values())  # Some stores may be old.
     if any(other != first for other in others):
         check_same_columns(by_party)
     united = {}
@@ -35,11 +33,7 @@ def unite_columns(by_party: Mapping[str, RawColumns]) -> RawColumns:
         categories = {party: own.encoded[column] for party, own in by_party.items()}
         _compare_codings(f"the categories of column {column!r}", categories)
         united[column] = _unite(list(categories.values()))
-    return replace(
-        first.with_categories(united),
-        has_nan_blanks=any(own.has_nan_blanks for own in (first, *others)),
-        na_values=list_shared_na_values([first, *others]),
-    )
+    return replace(first.with_categories(united), na_values=list_shared_na_values([first, *others]))
 
 
 def check_same_columns(by_party: Mapping[str, RawColumns]) -> None:

@@ -16,7 +16,7 @@ from numpy.typing import ArrayLike, NDArray
 from scipy.sparse import issparse
 
 from dask_dml._numerics.matrix.categorical import coded_row_nbytes
-from dask_dml._numerics.matrix.operations import stack_columns
+from dask_dml._numerics.matrix.operations import as_dense, stack_columns
 from dask_dml._partitions.blocks.parties.access import MIN_GROUP_ROWS, amounts_error, are_amounts
 from dask_dml._partitions.blocks.parties.results import PartyArray, Placement
 from dask_dml._partitions.collections.base_dataset import BaseDataset, Parties
@@ -411,7 +411,7 @@ class OwnedDataset(JoinedDataset):
 
 
 def _pool_blocks(*blocks: Any) -> Any:
-    return stack_columns([block.toarray() if issparse(block) else block for block in blocks])
+    return stack_columns([as_dense(block) if issparse(block) else block for block in blocks])
 
 
 def join_part_columns(parts: Sequence[RawColumns]) -> RawColumns:
