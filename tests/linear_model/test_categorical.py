@@ -171,7 +171,7 @@ def test_fits_and_predictions_never_expand_the_one_hot_columns(frame, tmp_path, 
 def test_a_missing_value_is_a_category_of_its_own(frame, tmp_path):
     frame.loc[3, "carrier"] = None
     with pytest.raises(IngestError, match=r"missing values: carrier \(1\)"):
-        ingested(frame, tmp_path / "d.zarr", "late", frame)
+        ingested(frame, tmp_path / "d.zarr", "late", frame, missing="error")
     dataset = ingested(frame, tmp_path / "d.zarr", "late", frame, missing="keep")
     assert dataset.X[3, 2:6].compute().tolist() == [1.0, 0.0, 0.0, 0.0]
     LogisticRegression().fit(dataset)
