@@ -6,12 +6,12 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias, cast
 
 import dask.array as da
 import numpy as np
 from numpy.typing import NDArray
-from scipy.sparse import csc_array, issparse
+from scipy.sparse import issparse
 
 from dask_dml._numerics.matrix.categorical import CategoricalBlock
 from dask_dml._numerics.matrix.operations import BlockMatrix, empty_csr
@@ -142,7 +142,7 @@ def _split_features(block: Any, columns: RawColumns) -> dict[str, Any]:
     import pandas as pd
 
     if issparse(block):
-        by_column: Any = csc_array(block)
+        by_column = cast(Any, block).tocsc()
         to_array = pd.arrays.SparseArray.from_spmatrix  # type: ignore[attr-defined]
         return {name: to_array(by_column[:, [j]]) for j, name in enumerate(columns.names)}
     numbers = block.numbers if isinstance(block, CategoricalBlock) else block

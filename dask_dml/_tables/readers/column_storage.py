@@ -109,4 +109,4 @@ def _convert(part: pd.Series[Any], dtype: Any) -> Any:
 def estimate_row_nbytes(columns: Mapping[str, ColumnSummary]) -> float:
     """Return the memory that one row of some columns takes, judging text by its counted values."""
     names = (column.name_counts.names for column in columns.values())
-    return sum(_CELL_BYTES + text.nbytes / max(len(text), 1) for text in names)
+    return sum(max(_CELL_BYTES, text.nbytes / max(len(text), 1)) for text in names)
