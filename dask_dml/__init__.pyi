@@ -8,6 +8,7 @@ from . import decomposition as decomposition
 from . import ensemble as ensemble
 from . import errors as errors
 from . import feature_extraction as feature_extraction
+from . import feature_selection as feature_selection
 from . import impute as impute
 from . import inspection as inspection
 from . import linear_model as linear_model

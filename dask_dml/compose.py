@@ -256,6 +256,8 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
 
         branch_summaries = {} if summary is None else summary.branches
         branch_target = y if target is None else target
+        if branch_target is None and table.dataset is not None:
+            branch_target = table.dataset.y  # A step may read it in a pass of its own.
         outputs = []
         for branch in branches:
             output = branch.fit_transform(

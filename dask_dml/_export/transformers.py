@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from copy import copy
 from datetime import date, timedelta
 from decimal import Decimal
+from itertools import compress
 from numbers import Integral, Real
 from operator import add, mul, sub, truediv
 from typing import Any
@@ -18,7 +19,7 @@ from numpy.typing import ArrayLike, NDArray
 from sklearn.base import BaseEstimator
 from sklearn.preprocessing import FunctionTransformer
 
-from dask_dml import decomposition, preprocessing
+from dask_dml import decomposition, feature_selection, preprocessing
 from dask_dml._compat.sklearn import with_default_output
 from dask_dml._compat.stdlib import filtering_warnings
 from dask_dml._export.expressions import (
@@ -463,6 +464,10 @@ def _translate_projection(step: BaseEstimator, features: StepFeatures) -> StepFe
     )
 
 
+def _translate_selector(step: BaseEstimator, features: StepFeatures) -> StepFeatures:
+    return features._replace(columns=list(compress(features.columns, step.get_support())))
+
+
 PROJECTIONS = (decomposition.PCA, decomposition.IncrementalPCA, decomposition.TruncatedSVD)
 _TRANSFORMERS: dict[type, Callable[[Any, StepFeatures], StepFeatures]] = {
     preprocessing.TableVectorizer: translate_vectorizer,
@@ -474,5 +479,8 @@ _TRANSFORMERS: dict[type, Callable[[Any, StepFeatures], StepFeatures]] = {
     preprocessing.OneHotEncoder: _translate_encoder,
     preprocessing.OrdinalEncoder: _translate_encoder,
     preprocessing.TargetEncoder: _translate_encoder,
+    feature_selection.VarianceThreshold: _translate_selector,
+    feature_selection.SelectKBest: _translate_selector,
+    feature_selection.SelectFromModel: _translate_selector,
     **dict.fromkeys(PROJECTIONS, _translate_projection),
 }

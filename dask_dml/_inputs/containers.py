@@ -29,12 +29,13 @@ import pandas as pd
 from dask.base import is_dask_collection
 from dask.delayed import Delayed, delayed
 from numpy.typing import DTypeLike, NDArray
+from scipy.sparse import issparse
 from sklearn.utils.validation import check_array
 
 from dask_dml._compat.sklearn import is_called_by_calibration
 from dask_dml._faults.scope import using_cluster
 from dask_dml._numerics.matrix.categorical import CategoricalBlock, coded_row_nbytes
-from dask_dml._numerics.matrix.operations import BlockMatrix
+from dask_dml._numerics.matrix.operations import BlockMatrix, as_csr, empty_csr
 from dask_dml._partitions.blocks.block_source import DaskSource
 from dask_dml._partitions.blocks.parties.access import access_error
 from dask_dml._partitions.blocks.parties.masked_sums import add_at_parties
@@ -69,6 +70,7 @@ from dask_dml._partitions.collections.dask_frames import (
     delayed_partitions,
     freeze_frames,
     get_dataset,
+    get_lengths,
     is_dask_frame,
     is_of_frame,
     map_frame,
@@ -181,6 +183,7 @@ class RowFunction:
     - ``name_features``: names the result's columns. It is None unless these are new features.
     - ``place``: says where parties compute. If it is None, their data is refused.
     - ``group_sizes``: the ``sizes`` of its result, if that is a `CategoricalBlock`.
+    - ``is_sparse``: whether its result is a CSR matrix.
     """
 
     apply: BlockFunction
@@ -191,6 +194,7 @@ class RowFunction:
     name_features: Callable[[], Any] | None = None
     place: Callable[[Parties], Placement] | None = None
     group_sizes: tuple[int, ...] = ()
+    is_sparse: bool = False
 
     def name_columns(self) -> Any:
         """Return the labels of the result's columns, or None if it is a vector."""
@@ -210,6 +214,8 @@ class RowFunction:
             return self.apply.map(X, self.dtype, self.row_shape)
         whole = with_whole_samples(X)
         mapped = map_row_blocks(self.apply, whole, self.dtype, self.row_shape)
+        if self.is_sparse:
+            mapped = mapped.map_blocks(as_csr, mapped.dtype, meta=empty_csr(0, mapped.dtype))
         return CodedArray.wrap(mapped, self.group_sizes)
 
     def map_frame(self, X: dd.DataFrame | EncodedRows) -> da.Array:
@@ -217,7 +223,9 @@ class RowFunction:
         if self.name_features is None and is_of_frame(X) and is_called_by_calibration():
             # It would fail on predictions of unknown length, with an error that names no remedy.
             raise DataError(f"X is a Dask DataFrame, but {WRAPPER_ADVICE}")
-        mapped = map_frame(self.apply, X, self.dtype, self.name_columns(), self.group_sizes)
+        mapped = map_frame(
+            self.apply, X, self.dtype, self.name_columns(), self.group_sizes, self.is_sparse
+        )
         self.check_width(len(X.columns))
         return mapped
 
@@ -256,6 +264,11 @@ class _Container(Generic[Values_co]):
     def group_sizes(self) -> tuple[int, ...]:
         """The ``sizes`` of the blocks if they are `CategoricalBlock` objects; see `Rows`."""
         return get_group_sizes(self.collection)
+
+    @property
+    def is_sparse(self) -> bool:
+        """Whether the values are lazy, and have sparse blocks other than category codes."""
+        return issparse(getattr(self.collection, "_meta", None)) and not self.group_sizes
 
     @property
     def is_joined(self) -> bool:
@@ -368,6 +381,10 @@ class LocalTable(InMemory[pd.DataFrame]):
     ) -> Any:
         """Apply a function that returns a pandas object with the same rows."""
         return function(self.values)
+
+    def take_columns(self, columns: NDArray[np.intp]) -> pd.DataFrame:
+        """Select columns by position."""
+        return self.values.iloc[:, columns]
 
     def learn_categories(self) -> pd.DataFrame:
         """Return a table whose dtypes list the categories of each column."""
@@ -554,6 +571,12 @@ class LazyTable(Lazy["dd.DataFrame"]):
     ) -> Any:
         """Lazily apply a function that returns a pandas object with the same rows."""
         return map_partitions(function, self.values, lengths)
+
+    def take_columns(self, columns: NDArray[np.intp]) -> Any:
+        """Select columns by position. The rows keep their lengths and their dataset's target."""
+        from dask_dml._compat.dask import mark_features
+
+        return mark_features(self.values.iloc[:, columns], get_lengths(self.values), self.origin)
 
     def learn_categories(self) -> pd.DataFrame:
         """Return a table whose dtypes list the categories of each column, which takes a pass."""

@@ -29,6 +29,7 @@ from dask_dml.ensemble._binning import BinningSample
 from dask_dml.ensemble._gradients import BoostingSums, Histograms
 from dask_dml.ensemble._quantization import GradientStats
 from dask_dml.errors import IncompatibleError
+from dask_dml.feature_selection._queries import TargetMoments
 from dask_dml.metrics._plan import ScoredSamples
 from dask_dml.metrics._r2 import SquaredErrors
 from dask_dml.metrics._ranking import Table, tabulate
@@ -356,6 +357,7 @@ _SUMMARY: dict[str, Rule] = {
 # For each class of answers, the rule for each group of its fields.
 DECLARATIONS: Mapping[type, Mapping[str, Rule]] = {
     Moments: _MOMENTS,
+    TargetMoments: _MOMENTS,
     JointMoments: _MOMENTS | {"n_rows": _counts, "n_targets": _same_everywhere},
     ColumnStatistics: {
         "weight mean scatter minimum maximum": _moments_and_range,

@@ -20,6 +20,7 @@ from dask_dml.ensemble import (
     HistGradientBoostingRegressor,
     RandomForestClassifier,
 )
+from dask_dml.feature_selection import SelectKBest, VarianceThreshold, f_regression
 from dask_dml.impute import SimpleImputer
 from dask_dml.linear_model import LogisticRegression, Ridge
 from dask_dml.metrics import evaluate
@@ -155,7 +156,19 @@ class SumUndeclared(core.Query):
         return Undeclared(block.X.sum())
 
 
+@pytest.mark.slow
+def test_sites_select_the_same_features(tmp_path):
+    def main(dataset):
+        # With a threshold of 0, `variances_` may hold ranges, which sites round.
+        steps = SimpleImputer(), VarianceThreshold(0.01), SelectKBest(f_regression, k=2)
+        model = make_pipeline(*steps).fit(dataset)
+        return [*model[1].variances_, *model[2].scores_]
+
+    assert_like_owners(main, tmp_path, "cost")
+
+
 REFUSED = {
+    "ClassSums": lambda ds: prepare(SelectKBest(k=1)).fit(ds),
     "KMeans": lambda ds: prepare(KMeans(2)).fit(ds),
     "GaussianNB": lambda ds: prepare(GaussianNB()).fit(ds),
     "SGDClassifier": lambda ds: prepare(linear_model.SGDClassifier()).fit(ds),

@@ -15,6 +15,7 @@ from dask_dml.ensemble import (
     RandomForestRegressor,
 )
 from dask_dml.feature_extraction.text import TfidfTransformer
+from dask_dml.feature_selection import SelectFromModel, SelectKBest, VarianceThreshold
 from dask_dml.linear_model import (
     HuberRegressor,
     Lasso,
@@ -23,6 +24,7 @@ from dask_dml.linear_model import (
     LogisticRegression,
     LogisticRegressionCV,
     PoissonRegression,
+    Ridge,
     RidgeCV,
     SGDClassifier,
     SGDRegressor,
@@ -91,6 +93,9 @@ def test_an_estimator_passes_scikit_learns_checks(estimator, check):
         LassoCV(alphas=5, cv=3),
         SGDRegressor(),
         IncrementalPCA(1),
+        VarianceThreshold(),
+        SelectKBest(k=1),
+        SelectFromModel(Ridge()),
         HistGradientBoostingRegressor(learning_rate=0.5, max_iter=3, min_samples_leaf=5),
         RandomForestClassifier(3),
         GridSearchCV(LogisticRegression(), {"C": [0.1, 1.0]}, cv=2, error_score="raise"),

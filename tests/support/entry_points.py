@@ -289,10 +289,18 @@ def rank(function, source):
 @for_each("impute", "SimpleImputer")
 @for_each("compose", "ColumnTransformer", transformers=[("scaled", StandardScaler(), ["a"])])
 @for_each("decomposition", "PCA IncrementalPCA TruncatedSVD", n_components=2)
+@for_each("feature_selection", "VarianceThreshold")
+@for_each("feature_selection", "SelectKBest", k=2)
+@for_each("feature_selection", "SelectFromModel", estimator=Ridge())
 @for_each("feature_extraction.text", "CountVectorizer TfidfVectorizer", selected="text")
 @for_each("feature_extraction.text", "HashingVectorizer", selected="text", n_features=16)
 def fit_transform(cls, source, selected=FEATURES, **options):
     return make(cls, **options).fit_transform(source.frame[selected], source.frame["label"])
+
+
+@for_each("feature_selection", "f_classif f_regression chi2")
+def score_features(function, source):
+    return function(source.X, source.frame["label"])
 
 
 @for_each("feature_extraction.text", "TextEmbedder")

@@ -207,6 +207,8 @@ SUPPORTED = {
         *qualify("ensemble", "HistGradientBoostingClassifier, HistGradientBoostingRegressor"),
         *qualify("preprocessing", "StandardScaler, MinMaxScaler, RobustScaler"),
         *qualify("model_selection", "GridSearchCV, cross_val_score, cross_val_predict"),
+        *qualify("feature_selection", "VarianceThreshold, SelectKBest, SelectFromModel"),
+        *qualify("feature_selection", "f_classif, f_regression, chi2"),
         "impute.SimpleImputer",
         *EVALUATIONS,
     },

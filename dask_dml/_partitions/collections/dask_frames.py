@@ -388,13 +388,14 @@ def map_frame(
     dtype: DTypeLike,
     columns: Any,
     group_sizes: tuple[int, ...] = (),
+    is_sparse: bool = False,
 ) -> da.Array:
     """Apply a function lazily to the numeric block of each partition of X.
 
     X must be a dask frame or be computed from one; see `has_partitions`. Unlike the result of
     `map_row_blocks`, this result can be converted back to an aligned frame. ``columns`` names the
     columns of the result; if it is None, the result has shape (n,). It has ``group_sizes`` if the
-    function returns category codes.
+    function returns category codes, and ``is_sparse`` if it returns CSR matrices.
     """
     parts = partitions_of(X.encoding if isinstance(X, EncodedRows) else X, "X")
     names = [0] if columns is None else columns
@@ -409,6 +410,8 @@ def map_frame(
         group_sizes=group_sizes,
         meta=np.empty(0, dtype) if columns is None else None,
     )
+    if is_sparse:
+        encoding = replace(encoding, meta=empty_csr(len(names), np.dtype(dtype)))
     return EncodedRows.of_frame(encoding).as_result_of(get_given_as(X))
 
 

@@ -52,7 +52,7 @@ _READER_VERSION = 1
 _PACKAGES = (
     "linear_model", "cluster", "decomposition", "ensemble", "naive_bayes", "optimize",
     "recommendation", "neural_network",
-    "preprocessing", "impute", "compose", "feature_extraction.text",
+    "preprocessing", "impute", "compose", "feature_extraction.text", "feature_selection",
 )  # fmt: skip
 # These scikit-learn classes are used inside our transformers, and have no counterpart here.
 _PARTS = {

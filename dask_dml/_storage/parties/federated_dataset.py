@@ -526,7 +526,8 @@ class JoinedRows(JoinedDataset):
     ) -> TransformedRows:
         """Wrap ``X`` in an array that records which party owns each of its rows.
 
-        ``X`` holds features that were computed from this dataset, such as by a transformer.
+        ``X`` holds features that were computed from this dataset, such as by a transformer. Sparse
+        ones are a selection of its columns.
         """
         transformed = TransformedRows.wrap(X, placement)
         row_chunks = self.grid.row_chunks
@@ -534,12 +535,13 @@ class JoinedRows(JoinedDataset):
         names = default_names(n_columns) if names is None else names
         group_sizes = get_group_sizes(X)
         row_nbytes = coded_row_nbytes(X.dtype, n_columns - sum(group_sizes), len(group_sizes))
+        full_nbytes = tuple(n * row_nbytes for n in row_chunks)
         transformed.joined = replace(
             self,
             _matrix=X,
             _table=RawTable(),
             grid=BlockGrid(row_chunks, (n_columns,)),
-            block_nbytes=tuple(n * row_nbytes for n in row_chunks),
+            block_nbytes=self.block_nbytes if issparse(X._meta) else full_nbytes,
             feature_names=names,
             _raw_columns=RawColumns(names),
             sample_shape=(n_columns,),

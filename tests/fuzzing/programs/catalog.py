@@ -21,7 +21,7 @@ from .tables import NUMBERS
 MODULES = (
     "cluster", "compose", "decomposition", "ensemble", "feature_extraction.text", "impute",
     "linear_model", "metrics", "metrics.pairwise", "model_selection", "naive_bayes",
-    "preprocessing", "wrappers",
+    "feature_selection", "preprocessing", "wrappers",
 )  # fmt: skip
 
 
@@ -80,6 +80,9 @@ FEATURES = {
     "imputed": Features(["gappy", "b"], lambda m: [m.SimpleImputer(), m.StandardScaler()]),
     "function": Features(NUMBERS, lambda m: [m.BlockTransformer(np.tanh)], can_be_saved=False),
     "PCA": Features(NUMBERS, lambda m: [m.StandardScaler(), m.PCA(3)]),
+    "varying": Features(NUMBERS, lambda m: [m.VarianceThreshold()]),
+    "best": Features(NUMBERS, lambda m: [m.SelectKBest(k="all")]),
+    "important": Features(NUMBERS, lambda m: [m.SelectFromModel(m.Ridge(), threshold=0.0)]),
     "incremental PCA": Features(NUMBERS, lambda m: [m.IncrementalPCA(3)]),
     "distances": Features(NUMBERS, lambda m: [m.KMeans(8, random_state=0)], is_exact=False),
     "one-hot": Features(
