@@ -187,7 +187,10 @@ def _rename_blanks(columns: RawColumns, value: Category) -> dict[str, list[Categ
 def _compute_frequent_categories(dataset: BaseDataset) -> dict[str, Category]:
     """Return the most frequent category of each encoded column; in a tie, the first."""
     encoded = dataset.select(list(dataset._raw_columns.encoded))
-    counts = _count_ones(open_rows(encoded))
+    rows = open_rows(encoded)
+    if not rows.has_party_rows:
+        rows.require_poolable("SimpleImputer")
+    counts = _count_ones(rows)
     columns = encoded._raw_columns
     modes = {}
     for name, span in columns.locate_features().items():

@@ -25,6 +25,7 @@ from sklearn.base import BaseEstimator, is_classifier
 from sklearn.utils import check_consistent_length
 
 from dask_dml._compat.sklearn import safe_indexing
+from dask_dml._inputs.raw_input import get_raw_columns
 from dask_dml._inputs.rows import Rows
 from dask_dml._numerics.matrix.categorical import CategoricalBlock
 from dask_dml._numerics.matrix.operations import as_dense
@@ -101,6 +102,7 @@ class FittedSteps:
             self.decider.estimator_ = self.last
         first_step = list_first_steps(transformers[0] if transformers else predictor)[0]
         self._fitted_columns = getattr(first_step, "feature_names_in_", None)
+        self._raw_columns = get_raw_columns(first_step)
         # If the first step is a `TableVectorizer`, its encoders know how to parse each text column.
         table_encoder = getattr(first_step, "_encoder", None)
         self._encoders = getattr(table_encoder, "columns", {})
@@ -112,8 +114,10 @@ class FittedSteps:
         ``columns`` are returned.
         """
         columns = list(columns)
-        if self._fitted_columns is not None and set(self._fitted_columns) <= set(columns):
-            return list(self._fitted_columns)
+        stored = None if self._raw_columns is None else self._raw_columns.names
+        for fitted in (self._fitted_columns, stored):
+            if fitted is not None and set(fitted) <= set(columns):
+                return list(fitted)
         return columns
 
     def encode(self, X: Any) -> Any:

@@ -201,3 +201,10 @@ def test_estimators_of_scikit_learn_get_what_they_can_take():
     searched = GridSearchCV(GaussianNB(), {}, cv=2).fit(dataset)
     np.testing.assert_allclose(searched.best_estimator_.theta_, theirs.theta_)
     assert Incremental(SGDClassifier()).fit(dataset).coef_.shape == (1, DUMMIES.shape[1])
+
+
+@pytest.mark.slow
+def test_a_report_on_raw_rows_does_not_group_them_by_their_target(tmp_path):
+    table = TABLE.assign(ill=TABLE["ill"].map({True: "yes", False: "no"}))
+    dml.write_report(fit(ingest(table)), tmp_path / "r.html", table, table["ill"], pos_label="yes")
+    assert '["ill = ' not in (tmp_path / "r.html").read_text(encoding="utf-8")
