@@ -26,6 +26,7 @@ from dask_dml._inputs.set_output import RowTransformer
 from dask_dml._numerics.matrix.categorical import expand_codes
 from dask_dml._numerics.matrix.operations import BlockMatrix, Csr
 from dask_dml._partitions.collections.conversion import is_frame
+from dask_dml._partitions.collections.dask_arrays import refuse_extra_dimensions
 from dask_dml._runtime.runtime import default_runtime
 from dask_dml._storage.models.persistence import SavedWhole
 from dask_dml._tables.encoding.encoders import NamedBlock
@@ -77,6 +78,7 @@ class Selector(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator):
         check_is_fitted(self)
         rows = open_rows(read_like_training(self, X), reads_files=True)
         check_coordinates(self, X if rows.dataset is None else rows.dataset)
+        refuse_extra_dimensions(rows.X)
         table = rows.container.table
         is_encoded = isinstance(rows.X, NamedBlock)
         if not (rows.is_lazy or is_encoded or table):
@@ -110,6 +112,7 @@ class Selector(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator):
     def inverse_transform(self, X: Any) -> Any:
         """Put zeros in place of the removed features. The result is a Dask array if X is lazy."""
         rows = open_rows(X)
+        refuse_extra_dimensions(rows.X)
         if not rows.container.is_lazy:
             return super().inverse_transform(expand_codes(rows.X))
         X = rows.container.to_dask_array()

@@ -202,7 +202,13 @@ def mark_intermediate_values(federation, model):
 # -- the entry points of the fault matrix ---------------------------------------------------------
 
 FILE_READERS = {"read_frame", "read_frame of Parquet", "ingest"}
-PASS_FEATURES_ON = {"impute.SimpleImputer", "preprocessing.PolynomialFeatures"}
+PASS_FEATURES_ON = {
+    "impute.SimpleImputer",
+    "preprocessing.PolynomialFeatures",
+    "feature_selection.SelectFromModel",
+    "feature_selection.SelectKBest",
+    "feature_selection.VarianceThreshold",
+}
 
 
 def fetch(result):
