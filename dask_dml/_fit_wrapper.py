@@ -18,6 +18,7 @@ from dask_dml._jobs.placement import keep_with_data, try_as_job
 from dask_dml._partitions.collections.coordinates import check_same_rows
 from dask_dml._runtime.restart import call_with_restarts
 from dask_dml._runtime.supervision import open_scope
+from dask_dml._utils.pipelines import searches_cubes
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -65,7 +66,8 @@ def _wrap_fit(cls: type, name: str, method: Callable[..., object]) -> Callable[.
         # 1. Have the workers watched for as long as the call lasts.
         with open_scope(self) as scope:
             # Transformers and searches pass on plain arrays, whose rows no later step can compare.
-            check_same_rows(*args, *(kwargs[key] for key in kwargs if not key.endswith("_val")))
+            if not searches_cubes(self):
+                check_same_rows(*args, *(kwargs[key] for key in kwargs if not key.endswith("_val")))
 
             # 2. If the fit needs the cluster and the client is far away, fit a copy on a worker.
             if self._is_placed_by_size:

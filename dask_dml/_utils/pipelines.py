@@ -56,6 +56,12 @@ def is_parallel_post_fit(model: object) -> bool:
     )
 
 
+def searches_cubes(model: object) -> bool:
+    """Whether a model is a search around a `Gridded`, which matches X and y by coordinates."""
+    gridded = get_imported_class("dask_dml.wrappers._gridded", "Gridded")
+    return isinstance(getattr(model, "estimator", None), gridded)
+
+
 def get_wrapped(model: BaseEstimator) -> list[BaseEstimator]:
     """Return a wrapper's fitted models, or else a list with the model that it was given.
 

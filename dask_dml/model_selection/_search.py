@@ -18,9 +18,10 @@ import sklearn.model_selection
 from dask.delayed import Delayed
 from joblib import parallel_config
 from numpy.typing import NDArray
-from sklearn.base import BaseEstimator, is_classifier
+from sklearn.base import BaseEstimator, clone, is_classifier
 from sklearn.experimental import enable_halving_search_cv  # noqa: F401
 from sklearn.model_selection import ParameterSampler, ShuffleSplit, check_cv
+from sklearn.pipeline import Pipeline
 from sklearn.utils import check_random_state
 from sklearn.utils.metaestimators import available_if
 
@@ -51,6 +52,7 @@ from dask_dml._utils.arrays import locate_largest
 from dask_dml._utils.batches import chunk_edges
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
+from dask_dml._utils.objects import without_keys
 from dask_dml._utils.param_validation import (
     AboveOne,
     Count,
@@ -59,6 +61,7 @@ from dask_dml._utils.param_validation import (
     with_parameters,
     wrong_argument,
 )
+from dask_dml._utils.pipelines import searches_cubes
 from dask_dml.core._estimator import draw_seed
 from dask_dml.errors import IncompatibleError
 from dask_dml.metrics._scorer import (
@@ -172,6 +175,9 @@ class _SearchMixin(FitsNearWorkers):
     cv: Any
     scoring: Any
     scorer_: Any
+    refit: Any
+    best_estimator_: Any
+    get_params: Any
     _coordinates = None  # see `remember_coordinates`
 
     predict = _delegate_to_best_estimator("predict")
@@ -186,15 +192,34 @@ class _SearchMixin(FitsNearWorkers):
         X and y can be of any type that the estimators of this package accept. `params` holds
         ``groups`` for the splitter, and additional arguments for the estimator's `fit`.
         """
+        if searches_cubes(self):
+            return self._fit_cube(X, y, params)
         grids = [getattr(self, name, None) for name in _GRIDS]
         with track_fits(self), _open_data(self.estimator, X, y, params, candidates=grids) as opened:
             self._search(*opened)
         remember_coordinates(self, read_coordinates(X))
         return self
 
-    @supervised
+    def _fit_cube(self, X: object, y: object, params: dict[str, Any]) -> Self:
+        """Search inside the `Gridded`, since only the rows of a cube can be split into folds."""
+        # With this name for the step, the parameters have the same names as in the wrapper.
+        steps = Pipeline([("estimator", self.estimator.estimator)])
+        search = clone(self).set_params(estimator=steps)
+        self._gridded = clone(self.estimator).set_params(estimator=search).fit(X, y, **params)
+        vars(self).update(without_keys(vars(self._gridded.estimator_), self.get_params()))
+        if self.refit:
+            best = self.best_estimator_[0]
+            self.best_estimator_ = copy(self._gridded).set_params(estimator=clone(best))
+            self.best_estimator_.estimator_ = best
+        return self
+
     def score(self, X: Any, y: Any = None, **params: Any) -> Any:
         """Score the best estimator with `scoring`; `params` is metadata for the scorer."""
+        score = self._gridded.score if searches_cubes(self) else self._score_rows
+        return score(X, y, **params)
+
+    @supervised
+    def _score_rows(self, X: Any, y: Any, **params: Any) -> Any:
         check_coordinates(self, X)
         X = widen_and_fill(X)
         y = unwrap_if_array(y, "y")

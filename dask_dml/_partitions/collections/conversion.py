@@ -23,6 +23,7 @@ from dask_dml._numerics.matrix.categorical import CategoricalBlock, CodedMatrix,
 from dask_dml._numerics.matrix.operations import BlockMatrix, as_dense
 from dask_dml._partitions.collections.compute import compute_tasks
 from dask_dml._partitions.collections.dask_arrays import (
+    GRIDDED_ADVICE,
     LazyRows,
     align_row_chunks,
     as_chunked_array,
@@ -118,8 +119,8 @@ def _unwrap_xarray(values: Any, argument: str) -> Any:
     """Return the array inside a DataArray. One that is still on disk becomes a dask array."""
     if not hasattr(type(values), "data"):
         raise DataError(
-            f"{argument} is an xarray.{type(values).__name__}: give one array of it, or "
-            f"{argument}.to_dask_dataframe()[[...]]"
+            f"{argument} is an xarray.{type(values).__name__}: {GRIDDED_ADVICE}, or give one "
+            f"array of it, or {argument}.to_dask_dataframe()[[...]]"
         )
     refuse_undecoded(values, argument)
     if not isinstance(values.dtype, np.dtype):

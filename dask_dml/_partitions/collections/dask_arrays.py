@@ -47,6 +47,7 @@ _PIECE_BYTES = 2_000_000
 _ORIGIN = ("columns", "datasets")  # the attributes of `with_origin`
 # An empty layer that marks the graph of a `PartyArray`, and so of every array derived from it.
 PARTY_MARK = "dml-federated"
+GRIDDED_ADVICE = "put dask_dml.wrappers.Gridded(...) around the whole model or search"
 
 
 def as_chunked_array(values: Any, chunks: tuple[int, ...] | None = None) -> da.Array:
@@ -159,9 +160,9 @@ def refuse_extra_dimensions(X: Any, argument: str = "X") -> None:
     """Raise DataError if X has more than two dimensions, and show how to make a matrix of it."""
     if getattr(X, "ndim", 0) > 2:
         raise DataError(
-            f"{argument} must have 2 dimensions, found {X.ndim}: shape {X.shape}. Keep the samples "
-            f"in the first and combine the others, with "
-            f"{argument}.stack(feature={argument}.dims[1:]) "
+            f"{argument} must have 2 dimensions, found {X.ndim}: shape {X.shape}. For an xarray "
+            f"cube, {GRIDDED_ADVICE}. Or keep the samples in the first dimension and combine the "
+            f"others, with {argument}.stack(feature={argument}.dims[1:]) "
             f"for an xarray.DataArray, or else {argument}.reshape(len({argument}), -1)"
         )
 

@@ -54,8 +54,9 @@ _PACKAGES = (
     "recommendation", "neural_network",
     "preprocessing", "impute", "compose", "feature_extraction.text", "feature_selection",
 )  # fmt: skip
-# These scikit-learn classes are used inside our transformers, and have no counterpart here.
+# So can these classes. scikit-learn's are used inside our transformers, and have no counterpart.
 _PARTS = {
+    "Gridded": "dask_dml.wrappers",
     "Pipeline": "sklearn.pipeline",
     "FunctionTransformer": "sklearn.preprocessing",
     "MissingIndicator": "sklearn.impute",
@@ -102,6 +103,7 @@ _RECORDS = {
     "dask_dml._tables.encoding.schema": ("ColumnSchema",),
     "dask_dml._tables.encoding.select_encoder": ("EncoderChoice",),
     "dask_dml._utils.functions": ("SavedFunction",),
+    "dask_dml.wrappers._cubes": ("Layout", "RowFilter"),
 }  # fmt: skip
 
 
@@ -120,7 +122,7 @@ def save(
         from this package, or a custom one that is built on `dask_dml.core`. These may wrap a step,
         a pipeline or each other: `ParallelPostFit`, and scikit-learn's ``CalibratedClassifierCV``,
         ``FixedThresholdClassifier``, ``TunedThresholdClassifierCV``, ``FrozenEstimator`` and
-        ``TransformedTargetRegressor``.
+        ``TransformedTargetRegressor``. `Gridded` may wrap the whole model.
     store : str, Path or zarr store
         A path or URL that ends in ``.zip`` gives a single file instead of a folder.
     overwrite : bool
@@ -538,7 +540,7 @@ def _build_index(data: list[object], dtype: str) -> object:
 
 
 def _get_estimator_class(name: str) -> type[BaseEstimator]:
-    """Look up a class by name among our public estimators and the scikit-learn ones in `_PARTS`."""
+    """Look up a class by name among the public estimators of `_PACKAGES`, and in `_PARTS`."""
     if name in _PARTS:
         part: type[BaseEstimator] = getattr(import_module(_PARTS[name]), name)
         return part
