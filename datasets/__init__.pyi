@@ -2,6 +2,7 @@ from . import digits as digits
 from . import flights as flights
 from . import movielens_100k as movielens_100k
 from . import orders as orders
+from . import pacific_sst as pacific_sst
 from . import synthetic as synthetic
 from ._samples import make_blobs as make_blobs
 from ._samples import make_classification as make_classification

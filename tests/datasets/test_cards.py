@@ -4,7 +4,7 @@ from importlib.resources import files
 
 import pytest
 
-RECIPES = ["digits", "flights", "movielens_100k", "orders", "synthetic"]
+RECIPES = ["digits", "flights", "movielens_100k", "orders", "pacific_sst", "synthetic"]
 
 
 @pytest.mark.parametrize("recipe", RECIPES)
