@@ -16,6 +16,7 @@ from sklearn.pipeline import make_pipeline
 
 import dask_dml as dml
 from dask_dml.cluster import KMeans
+from dask_dml.datasets import pacific_sst
 from dask_dml.decomposition import PCA
 from dask_dml.ensemble import HistGradientBoostingClassifier, RandomForestClassifier
 from dask_dml.errors import DataError, DataWarning, IncompatibleError
@@ -245,6 +246,19 @@ def test_components_and_centers_become_maps_with_blank_land():
     xr.testing.assert_allclose(model.transform(field[3]), strengths[3])
     with pytest.raises(DataError, match=r"each of the 16 features.*inverse_transform"):
         model.unstack(np.ones(2))
+
+
+def test_the_components_of_a_real_field_are_those_of_an_exact_svd(tmp_path):
+    sst = xr.open_zarr(pacific_sst.write(tmp_path), consolidated=False).sst
+    is_sea = sst.notnull().all("time").values
+    assert (is_sea.sum(), is_sea.size) == (450, 540)
+    sea = sst.values[:, is_sea]
+    expected = np.linalg.svd(sea - sea.mean(axis=0), full_matrices=False).Vh[:5]
+    model = Gridded(PCA(5), feature_dims=("latitude", "longitude")).fit(sst)
+    maps = model.unstack(model.estimator_.components_).values
+    signs = np.sign((maps[:, is_sea] * expected).sum(axis=1, keepdims=True))
+    np.testing.assert_allclose(signs * maps[:, is_sea], expected, rtol=0, atol=1e-6)
+    assert np.isnan(maps[:, ~is_sea]).all()
 
 
 def test_the_variables_of_a_dataset_are_clustered_without_further_arguments():

@@ -41,6 +41,7 @@ SECTIONS = {
         "memory", "streaming", "wide-columns", "clicks-large-linear", "clicks-large-trees",
         "clicks-identical-linear", "clicks-identical-trees", "texts",
     ),
+    "Gridded data": ("cube",),
     "A billion rows": ("billion",),
     "Scaling and communication": (
         "rows", "workers", "round", "rounds", "layouts", "bytes", "wires",

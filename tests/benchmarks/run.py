@@ -23,6 +23,7 @@ import billion
 import cold_start
 import components
 import costs
+import cubes
 import dashboard
 import dates
 import drift
@@ -97,6 +98,7 @@ def main() -> int:
         tree_workers,
         tree_defaults,
         components,
+        cubes,
         reports,
         dates,
         drift,

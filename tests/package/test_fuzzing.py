@@ -61,7 +61,8 @@ def test_every_estimator_transformer_splitter_and_metric_takes_part_in_the_progr
     nodes = [node for tree in trees for node in ast.walk(tree)]
     used = {node.attr for node in nodes if isinstance(node, ast.Attribute)}
     used |= {node.value for node in nodes if isinstance(node, ast.Constant)}
-    assert {*list_public_names()} - used == set()
+    # The programs make tables. Random cubes are in test_gridded.py.
+    assert {*list_public_names()} - used == {"Gridded"}
 
 
 def test_the_programs_know_every_module_that_exports_an_estimator():

@@ -143,6 +143,15 @@ def fit_model(cls, source, **options):
     return getattr(model, "predict_proba", model.predict)(ROWS)
 
 
+@for_each("wrappers", "Gridded", estimator=Ridge())
+def fit_cube(cls, source, estimator):
+    import xarray as xr
+
+    cube = xr.DataArray(source.array(), dims=("pixel", "band"))
+    labels = xr.DataArray(TABLE["amount"].to_numpy(), dims="pixel")
+    return cls(estimator).fit(cube, labels).predict(cube).data
+
+
 @for_each("neural_network", "TorchClassifier", n_outputs=2)
 @for_each("neural_network", "TorchRegressor", n_outputs=1)
 def fit_network(cls, source, n_outputs):
