@@ -269,7 +269,7 @@ def _fit(
         if "sample_weight" in options:
             options[_name_weights(estimator)] = options.pop("sample_weight")
         if not takes_lazy_data(estimator):
-            rows, y, options = arguments_to_memory(rows, y, options)
+            rows, y, options = arguments_to_memory(estimator, rows, y, options)
         estimator.fit(rows, y, **options)
     return estimator, keep, n_samples
 
