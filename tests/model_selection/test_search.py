@@ -23,6 +23,7 @@ from sklearn.preprocessing import FunctionTransformer
 from sklearn.tree import DecisionTreeClassifier
 from support.oracles import translated
 
+from dask_dml._distributed import cached_data
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.linear_model import ElasticNet, LogisticRegression, Ridge
 from dask_dml.model_selection import (
@@ -30,7 +31,6 @@ from dask_dml.model_selection import (
     HalvingRandomSearchCV,
     HyperbandSearchCV,
     RandomizedSearchCV,
-    _cache,
     compute_n_splits,
     cross_val_score,
     cross_validate,
@@ -84,13 +84,13 @@ def test_a_search_reads_its_data_once(rows, is_in_memory, monkeypatch, fill_memo
     n_loaded = []
     if not is_in_memory:
         fill_memory()
-        read = _cache._read_part
+        read = cached_data._read_part
 
         def count_and_read(chunk, field):
             n_loaded.append(field)
             return read(chunk, field)
 
-        monkeypatch.setattr(_cache, "_read_part", count_and_read)
+        monkeypatch.setattr(cached_data, "_read_part", count_and_read)
     single = Source(X)
     source = Source(X)
     pipeline = make_pipeline(StandardScaler(), LogisticRegression())

@@ -17,7 +17,7 @@ PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
 RECIPE = yaml.safe_load((ROOT / "conda" / "recipe.yaml").read_text("utf-8"))
 IMPORT = re.compile(r"^( *)(?:from|import) (\w+)[\w.]*(?: import | as \w+|  #|$)", re.MULTILINE)
 # These modules are themselves only imported by the feature that needs the extra.
-LAZY_MODULES = {"s3.py", "to_onnx.py"}
+LAZY_MODULES = {"pacific_sst.py", "s3.py", "to_onnx.py"}
 CONDA_NAMES = {"msgpack": "msgpack-python"}
 
 

@@ -102,4 +102,7 @@ def test_an_impossible_request_is_refused_by_name(options, y, message):
 def test_a_scaler_gets_the_names_of_lazy_features():
     steps = make_pipeline(TableVectorizer(), StandardScaler())
     scaled = steps.fit_transform(dd.from_pandas(X[["name", "day"]], npartitions=2)).compute()
-    assert_allclose(np.std(scaled, axis=0), 1.0, rtol=1e-4)
+    names = steps[0].get_feature_names_out()
+    assert steps[1].feature_names_in_.tolist() == names.tolist()
+    is_number = ["=" not in name for name in names]  # One-hot features pass through.
+    assert_allclose(scaled.toarray().std(axis=0)[is_number], [1.0], rtol=1e-4)

@@ -32,6 +32,7 @@ OPTIONAL_KEYS = {
     "added",
     "has_many_strings",
     "has_exact_ids",
+    "_n_one_hot",
 }
 # The archive also records the version of a library that we no longer use.
 RETIRED_KEY = "/environment/numba"

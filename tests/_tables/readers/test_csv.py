@@ -64,8 +64,8 @@ def test_the_windows_encoding_is_detected(tmp_path):
 
 def test_na_values_adds_missing_value_markers(tmp_path):
     (tmp_path / "a.csv").write_text("a,y\nunknown,0\n2,1\n")
-    with pytest.raises(IngestError, match="such as 'unknown'"):
-        read(tmp_path / "a.csv", missing="keep")
+    table = ingest(tmp_path / "a.csv", MemoryStore(), "y").to_frame().compute()
+    assert table["a"].tolist() == ["unknown", "2"]
     X = read(tmp_path / "a.csv", missing="keep", na_values=["unknown"])[1]
     np.testing.assert_array_equal(X, [[NAN], [2]])
 
@@ -83,7 +83,7 @@ def test_categories_are_spelled_as_they_are_written(tmp_path):
     (tmp_path / "a.csv").write_text("size;y\n1,5;0\nlarge ;1\n1.000,5;1\n")
     names, X, _ = read(tmp_path / "a.csv", categorical=["size"])
     assert names == ["size=1,5", "size=1.000,5", "size=large"]
-    np.testing.assert_array_equal(X.toarray(), np.eye(3)[[0, 2, 1]])
+    np.testing.assert_array_equal(X, np.eye(3)[[0, 2, 1]])
 
 
 def test_dropped_rows_are_counted_by_column(tmp_path, caplog):

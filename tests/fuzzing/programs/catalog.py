@@ -13,6 +13,7 @@ from typing import Any
 
 import numpy as np
 import sklearn.linear_model
+from sklearn.base import is_classifier
 from sklearn.pipeline import make_pipeline
 from support.oracles import translated
 
@@ -56,6 +57,7 @@ class Features:
     form: str = "dense"
     is_exact: bool = True
     is_positive: bool = False
+    needs_classes: bool = False
     can_be_saved: bool = True
 
 
@@ -81,7 +83,11 @@ FEATURES = {
     "function": Features(NUMBERS, lambda m: [m.BlockTransformer(np.tanh)], can_be_saved=False),
     "PCA": Features(NUMBERS, lambda m: [m.StandardScaler(), m.PCA(3)]),
     "varying": Features(NUMBERS, lambda m: [m.VarianceThreshold()]),
-    "best": Features(NUMBERS, lambda m: [m.SelectKBest(k="all")]),
+    "best": Features(NUMBERS, lambda m: [m.SelectKBest(m.f_classif, k="all")], needs_classes=True),
+    "correlated": Features(NUMBERS, lambda m: [m.SelectKBest(m.f_regression, k="all")]),
+    "dependent": Features(
+        NUMBERS, lambda m: [m.MinMaxScaler(), m.SelectKBest(m.chi2, k="all")], needs_classes=True
+    ),
     "important": Features(NUMBERS, lambda m: [m.SelectFromModel(m.Ridge(), threshold=0.0)]),
     "incremental PCA": Features(NUMBERS, lambda m: [m.IncrementalPCA(3)]),
     "distances": Features(NUMBERS, lambda m: [m.KMeans(8, random_state=0)], is_exact=False),
@@ -301,4 +307,6 @@ def build(library: Library, features: Features, model: Model) -> Any:
 
 
 def go_together(features: Features, model: Model) -> bool:
+    if features.needs_classes and not is_classifier(model.make(OURS)):
+        return False
     return features.form in model.forms and (features.is_positive or not model.needs_positive)
