@@ -59,7 +59,7 @@ def as_text(cover):
 
 
 def stack(scene):
-    return scene.to_dataarray().transpose("y", "x", ...).values.reshape(-1, len(scene))
+    return scene[sorted(scene)].to_dataarray().transpose("y", "x", ...).values.reshape(-1, len(scene))
 
 
 def scramble(array, rng):
@@ -128,6 +128,15 @@ def test_a_forest_leaves_the_sea_blank_and_gives_a_probability_for_each_class():
     assert np.isnan(probabilities.values[~is_land]).all()
 
 
+def test_the_order_of_the_variables_does_not_change_a_forest():
+    scene, cover = make_scene()
+    first, second = (
+        Gridded(RandomForestClassifier(3)).fit(X, cover).predict_proba(X)
+        for X in (scene, scene[BANDS[::-1]])
+    )
+    xr.testing.assert_equal(first, second)
+
+
 @pytest.mark.parametrize(
     ("estimator", "takes_gaps"),
     [
@@ -166,7 +175,8 @@ def test_the_cube_is_read_once_and_only_where_there_are_labels():
 
 def test_a_static_variable_is_one_feature_and_the_projection_reaches_the_map():
     scene, cover = make_scene()
-    series = scene.to_dataarray("time").assign_coords(time=xr.date_range("2020", periods=3))
+    series = scene[sorted(scene)].to_dataarray("time")
+    series = series.assign_coords(time=xr.date_range("2020", periods=3))
     cube = xr.Dataset(
         {
             "ndvi": series.assign_attrs(grid_mapping="spatial_ref"),
@@ -183,7 +193,7 @@ def test_a_static_variable_is_one_feature_and_the_projection_reaches_the_map():
     expected = Ridge().fit(rows[is_land], cover.values.ravel()[is_land]).coef_
     coefficients = model.unstack(model.estimator_.coef_)
     assert coefficients.indexes["time"].equals(cube.indexes["time"])
-    np.testing.assert_allclose([*coefficients.ndvi, coefficients.elevation], expected, atol=1e-5)
+    np.testing.assert_allclose([coefficients.elevation, *coefficients.ndvi], expected, atol=1e-5)
     result = model.predict(cube)
     assert set(result.coords) == {"y", "x", "area", "spatial_ref"}
     assert result[result.attrs["grid_mapping"]].attrs == {"crs_wkt": "WGS 84"}
@@ -266,7 +276,7 @@ def test_the_variables_of_a_dataset_are_clustered_without_further_arguments():
     model = Gridded(KMeans(3, random_state=0)).fit(scene)
     assert (model.predict(scene).isnull() == cover.isnull()).all()
     centers = model.unstack(model.estimator_.cluster_centers_)
-    np.testing.assert_array_equal(centers.nir, model.estimator_.cluster_centers_[:, 2])
+    np.testing.assert_array_equal(centers.nir, model.estimator_.cluster_centers_[:, 1])
     assert model.score(scene) < 0
 
 

@@ -49,9 +49,10 @@ class Layout:
     @classmethod
     def of(cls, X: xr.Dataset, feature_dims: Sequence[Hashable]) -> Layout:
         """Describe the variables that differ between samples."""
+        # Equal Datasets must give the same model, but `open_zarr` may list variables in any order.
         variables = {
             name: {dim: array.sizes[dim] for dim in feature_dims if dim in array.dims}
-            for name, array in X.items()
+            for name, array in sorted(X.items(), key=lambda item: str(item[0]))
             if set(array.dims).difference(feature_dims)
         }
         if not variables:

@@ -72,8 +72,8 @@ class Gridded(MetaEstimatorMixin, SavedWhole, BaseEstimator):
     Parameters
     ----------
     estimator : scikit-learn compatible estimator, pipeline or search
-        It gets a matrix with a row for each sample. For an estimator from another library, the
-        training samples are loaded into memory.
+        It gets a matrix with a row for each sample, and the variables sorted by name. For an
+        estimator from another library, the training samples are loaded into memory.
     feature_dims : str or sequence of str, optional
         The dimensions whose values are features, such as "band" or ``("lat", "lon")``. By default,
         those that y lacks. Without y, a Dataset has none, and a DataArray needs this argument.
@@ -131,7 +131,7 @@ class Gridded(MetaEstimatorMixin, SavedWhole, BaseEstimator):
     def _choose_feature_dims(self, X: xr.Dataset, y: xr.DataArray | None) -> Sequence[Hashable]:
         given = [self.feature_dims] if isinstance(self.feature_dims, str) else self.feature_dims
         if given is None and y is not None:
-            return [dim for dim in X.dims if dim not in y.dims]
+            return sorted(set(X.dims).difference(y.dims), key=str)
         if given is None and ARRAY not in X:
             return []
         if given is None or not set(given) <= set(X.dims):
