@@ -15,7 +15,6 @@ from dask_dml import _kernels
 from dask_dml._engine.executor import Executor
 from dask_dml._engine.query import Query
 from dask_dml._engine.solver import check_convergence
-from dask_dml._numerics.matrix.sampling import rank_rows
 from dask_dml._partitions.memory.buffer_manager import reclaim_memory
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble import _solver
@@ -58,17 +57,9 @@ class BoostingSettings:
 
     splits: SplitSettings
     learning_rate: float
-    tree_feature_fraction: float  # fraction of the features that is sampled for each tree
-    node_feature_fraction: float  # fraction of those that is sampled at each node
     # Sets of features that may interact within a branch; empty if there is no constraint.
     interaction_groups: tuple[frozenset[int], ...]
     is_baseline_exact: bool  # if not, the objective's baseline is only the start of a search
-
-    @property
-    def allows_all_features(self) -> bool:
-        """Whether every node may split on every feature."""
-        draws_features = min(self.tree_feature_fraction, self.node_feature_fraction) < 1
-        return not draws_features and not self.interaction_groups
 
 
 class _BaselineSearch:
@@ -191,8 +182,8 @@ class BoostingSolver(EnsembleSolver):
 
     def _ask_to_grow(self, start: StartTrees, grower: TreeGrower) -> Query[Any]:
         is_small = self._has_small_local_blocks and self._tree_bytes <= _SMALL_POOL_BYTES
-        # Features are selected in Python, for each level anew.
-        if is_small and self._settings.allows_all_features and self._quantile_search is None:
+        # Interaction constraints are applied in Python, for each level anew.
+        if is_small and not self._settings.interaction_groups and self._quantile_search is None:
             return self._ask_for_whole_trees(start, grower)
         return self._ask_for_histograms(start, grower)
 
@@ -436,27 +427,15 @@ class BoostingSolver(EnsembleSolver):
     def _select_features(self, grower: TreeGrower, built: NDArray[np.int64]) -> NDArray[np.bool_]:
         """Return which features each built node and its sibling may split on, shape (2 m, p).
 
-        The result has no rows if there is no restriction.
+        The result has no rows if there are no interaction constraints.
         """
-        settings = self._settings
         nodes = grower.table.nodes
-        n_columns = len(self._parameters.layout.zero_bins)
-        groups = settings.interaction_groups
-        if settings.allows_all_features:
-            return np.empty((0, n_columns), np.bool_)
-        node_ids = with_siblings(built)
-        is_allowed = np.ones((len(node_ids), n_columns), np.bool_)
-        # Each node's "path" is a hash, which seeds its draw of features. The draw for a whole tree
-        # uses the hash of its root (node t for tree t), inverted to get a different seed.
-        root_ids = nodes["tree"][node_ids]
-        tree_seeds = ~nodes["path"][root_ids]
-        is_allowed = _sample_features(is_allowed, tree_seeds, settings.tree_feature_fraction)
-        if groups:
-            for node_id, is_allowed_in_node in zip(node_ids, is_allowed, strict=True):
-                reachable = _list_interacting_features(nodes, node_id, groups)
-                is_reachable = np.bincount(reachable, minlength=n_columns) > 0
-                is_allowed_in_node &= is_reachable
-        return _sample_features(is_allowed, nodes["path"][node_ids], settings.node_feature_fraction)
+        groups = self._settings.interaction_groups
+        node_ids = with_siblings(built) if groups else built[:0]
+        is_allowed = np.zeros((len(node_ids), len(self._parameters.layout.zero_bins)), np.bool_)
+        for node_id, is_allowed_in_node in zip(node_ids, is_allowed, strict=True):
+            is_allowed_in_node[_list_interacting_features(nodes, node_id, groups)] = True
+        return is_allowed
 
 
 def _list_interacting_features(
@@ -472,19 +451,3 @@ def _list_interacting_features(
         if used <= group:
             features |= group
     return list(features)
-
-
-def _sample_features(
-    is_allowed: NDArray[np.bool_], seeds: NDArray[np.uint64], fraction: float
-) -> NDArray[np.bool_]:
-    """Keep a random ``fraction`` of the allowed features in each row, given a seed for each."""
-    if fraction == 1.0:
-        return is_allowed
-    # The small term keeps a product such as 7.000000000000001 from being rounded up.
-    n_wanted = np.ceil(fraction * is_allowed.sum(axis=1) - 1e-9)
-    n_kept = np.maximum(n_wanted.astype(np.intp), 1)
-    # Each row keeps the features with the lowest random ranks.
-    ranks = rank_rows(seeds[:, None] + np.arange(is_allowed.shape[1]).astype(np.uint64))
-    ranks[~is_allowed] = np.iinfo(np.uint64).max
-    limits = np.sort(ranks, axis=1)[np.arange(len(ranks)), n_kept - 1]
-    return np.asarray(is_allowed & (ranks <= limits[:, None]))

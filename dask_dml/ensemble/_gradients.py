@@ -55,6 +55,8 @@ class SplitSettings(NamedTuple):
     min_samples_leaf: float
     min_hessian_leaf: float
     min_gain: float
+    tree_feature_fraction: float  # fraction of the features that is sampled for each tree
+    node_feature_fraction: float  # fraction of those that is sampled at each node
 
 
 class Derivatives(NamedTuple):

@@ -392,13 +392,13 @@ class BaseHistGradientBoosting(TreeEstimator):
             min_samples_leaf=float(min_samples_leaf),
             min_hessian_leaf=float(self.min_hessian_leaf),
             min_gain=float(self.min_gain_to_split),
+            tree_feature_fraction=float(self.max_features_per_tree),
+            node_feature_fraction=float(self.max_features),
         )
         has_closed_form_baseline = isinstance(loss, DevianceLoss) or loss.link == "logit"
         return BoostingSettings(
             splits=splits,
             learning_rate=self.learning_rate,
-            tree_feature_fraction=self.max_features_per_tree,
-            node_feature_fraction=self.max_features,
             interaction_groups=self._get_interaction_groups(binner),
             is_baseline_exact=has_closed_form_baseline and not self._has_offset,
         )

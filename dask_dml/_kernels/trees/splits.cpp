@@ -3,6 +3,7 @@
 #include "trees/splits.h"
 
 #include <algorithm>
+#include <cmath>
 
 #include "core/buffer.h"
 #include "core/elementary.h"
@@ -27,6 +28,8 @@ constexpr Index FEW_BINS = 5;
 constexpr double MIN_GAIN_TO_NOISE = 16.0;
 // Gains below this fraction of a node's loss are floating-point rounding errors.
 constexpr double ROUNDING = 1e-14;
+// An arbitrary number, which keeps the ranks of a node's features apart from its children's hashes.
+constexpr uint64_t RANK_OFFSET = 0x4E93CA8D0D52BDA3;
 
 // Sums over the samples of a node.
 struct NodeSums {
@@ -322,6 +325,62 @@ void improve_by_categories(BestSplit& best, SearchedNode node, Bins<Int> bins) {
     }
 }
 
+// Draws the features that a node may split on.
+class FeatureSampler {
+  public:
+    explicit FeatureSampler(Index n_features)
+        : features_(empty<Index>(n_features)), ranks_(empty<uint64_t>(n_features)) {}
+
+    // Return them in ascending order, until the next call. A tree draws with the inverted hash of
+    // its root, and a node with its own hash, among the features that are then allowed.
+    View<Index> draw(
+        const Node& root, const Node& node, View<const bool> is_allowed, SplitSettings settings
+    ) {
+        size_ = features_.size();
+        for (Index feature = 0; feature < size_; feature++) {
+            features_[feature] = feature;
+        }
+        keep_fraction(settings.tree_feature_fraction, ~root.path);
+        if (!is_allowed.empty()) {
+            keep_if([&](Index feature) { return is_allowed[feature]; });
+        }
+        keep_fraction(settings.node_feature_fraction, node.path);
+        return features_.slice(0, size_);
+    }
+
+  private:
+    // Keep the features with the lowest random ranks, and at least one.
+    void keep_fraction(double fraction, uint64_t seed) {
+        if (!(fraction < 1.0) || size_ == 0) {
+            return;
+        }
+        const auto rank = [&](Index feature) { return mix_bits(seed + feature + RANK_OFFSET); };
+        // The small term keeps a product such as 7.000000000000001 from being rounded up.
+        const Index n_kept = std::max(std::ceil(fraction * size_ - 1e-9), 1.0);
+        uint64_t* ranks = &ranks_[0];
+        for (Index i = 0; i < size_; i++) {
+            ranks[i] = rank(features_[i]);
+        }
+        std::nth_element(ranks, ranks + n_kept - 1, ranks + size_);
+        const uint64_t highest = ranks[n_kept - 1];
+        keep_if([&](Index feature) { return rank(feature) <= highest; });
+    }
+
+    template <class Condition>
+    void keep_if(Condition is_kept) {
+        Index n_kept = 0;
+        for (Index i = 0; i < size_; i++) {
+            features_[n_kept] = features_[i];
+            n_kept += is_kept(features_[i]);
+        }
+        size_ = n_kept;
+    }
+
+    Buffer<Index> features_;
+    Buffer<uint64_t> ranks_;
+    Index size_ = 0;
+};
+
 // Finds the best splits of nodes, one after the other.
 template <class Int>
 class SplitSearch {
@@ -336,6 +395,7 @@ class SplitSearch {
           features_(features),
           settings_(settings),
           scales_(scales),
+          sampler_(features.layout.n_features()),
           thresholds_(WORD_BITS * table.bitsets.shape(1)) {}
 
     // Write a node's best split to the table, with its children in two rows from `left_child` on.
@@ -361,13 +421,11 @@ class SplitSearch {
         const double noise = MIN_GAIN_TO_NOISE * unit * unit * N / H - ROUNDING * searched.loss;
         BestSplit best{std::max(noise, settings_.min_gain), searched.sums, table_.bitsets[node_id]};
         const View<Int> counts = histogram[COUNTS];
-        for (Index feature = 0; feature < layout.n_features(); feature++) {
+        for (const Index feature :
+             sampler_.draw(table_.at(node.tree), node, is_allowed, settings_)) {
             const Int n_zeros = counts[layout.offsets[feature] + layout.zero_bins[feature]];
             if (n_zeros > N - settings_.min_samples_leaf) {
                 continue;  // In sparse data, this rules out most features.
-            }
-            if (!is_allowed.empty() && !is_allowed[feature]) {
-                continue;
             }
             const Bins<Int> bins(histogram, layout, feature);
             const double gain_before = best.gain;
@@ -423,6 +481,7 @@ class SplitSearch {
     FeatureInfo features_;
     SplitSettings settings_;
     View<const GradientScale> scales_;
+    FeatureSampler sampler_;
     ThresholdSearch<Int> thresholds_;
 };
 

@@ -16,7 +16,17 @@ struct SplitSettings {
     double min_samples_leaf;
     double min_hessian_leaf;
     double min_gain;
-    FIELDS(l1_regularization, l2_regularization, min_samples_leaf, min_hessian_leaf, min_gain)
+    double tree_feature_fraction;
+    double node_feature_fraction;
+    FIELDS(
+        l1_regularization,
+        l2_regularization,
+        min_samples_leaf,
+        min_hessian_leaf,
+        min_gain,
+        tree_feature_fraction,
+        node_feature_fraction
+    )
 };
 
 // Find the best splits of the m `built` nodes and of their siblings, and add their children.
@@ -25,8 +35,8 @@ struct SplitSettings {
 //   computed by subtraction from the parent's, which it overwrites.
 // - `first_child`: the first of 4 m free rows of the table.
 // - `scales`: the scale of each tree.
-// - `is_allowed` (2 m, p): the features that each node and its sibling may split on. If it is
-//   empty, all features are allowed.
+// - `is_allowed` (2 m, p): the features that interaction constraints allow each node and its
+//   sibling. It is empty if there are no such constraints.
 template <class Int>
 void find_best_splits(
     View<const int64_t> built,
