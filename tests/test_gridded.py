@@ -59,7 +59,8 @@ def as_text(cover):
 
 
 def stack(scene):
-    return scene[sorted(scene)].to_dataarray().transpose("y", "x", ...).values.reshape(-1, len(scene))
+    bands = scene[sorted(scene)].to_dataarray()
+    return bands.transpose("y", "x", ...).values.reshape(-1, len(scene))
 
 
 def scramble(array, rng):

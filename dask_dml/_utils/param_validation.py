@@ -42,6 +42,7 @@ _NO_EFFECT = "no effect"
 # scikit-learn uses this string as a placeholder default. We accept it, but do not list it among the
 # valid choices in error messages.
 _SENTINEL_DEFAULT = "deprecated"
+_OR_AUTO = " | Literal['auto']"
 
 
 @dataclass_transform(kw_only_default=True, field_specifiers=(field,))
@@ -167,7 +168,8 @@ def check_parameters(estimator: Any) -> None:
     """Validate an estimator's parameters against their type annotations.
 
     The annotations are read as strings. Only `bool`, `Literal` and the numeric types defined in
-    this module are checked. Each may be followed by ``| None`` or ``| Literal["deprecated"]``.
+    this module are checked. Each may be followed by ``| None`` or ``| Literal["deprecated"]``, and
+    a numeric type first by ``| Literal["auto"]``.
     """
     for parameter in fields(estimator):
         _check_parameter(estimator, parameter.name, annotation=str(parameter.type))
@@ -181,7 +183,7 @@ def _check_parameter(estimator: object, name: str, annotation: str) -> None:
         return
     without_sentinel = annotation.partition(sentinel_suffix)[0]
     allows_none = " | None" in without_sentinel
-    type_name = without_sentinel.partition(" | None")[0]
+    type_name, allows_auto, _ = without_sentinel.partition(" | None")[0].partition(_OR_AUTO)
 
     numeric_type = globals().get(type_name)  # such as `Positive`
     if type_name == "bool":
@@ -192,11 +194,12 @@ def _check_parameter(estimator: object, name: str, annotation: str) -> None:
             choices.append(None)
         check_choice(estimator, name, *choices)
     elif get_origin(numeric_type) is Annotated:
-        if allows_none and value is None:
+        is_auto = isinstance(value, str) and value == "auto"
+        if (allows_none and value is None) or (allows_auto and is_auto):
             return
         _, expected, is_valid = get_args(numeric_type)
         if not (isinstance(value, Real) and is_valid(value)):
-            raise wrong_argument(estimator, name, expected)
+            raise wrong_argument(estimator, name, expected + (" or 'auto'" if allows_auto else ""))
 
 
 def wrong_argument(

@@ -444,6 +444,10 @@ class TreeEstimator(RunParameters, Estimator):
         )
         return binner, sample.n_outputs
 
+    def _count_max_leaves(self, n_rows: int) -> float:
+        """Return `max_leaf_nodes` as a number."""
+        return math.inf if self.max_leaf_nodes is None else self.max_leaf_nodes
+
     def _count_min_samples_leaf(self, n_rows: int) -> int:
         """Return `min_samples_leaf` as a number of samples."""
         return int(self.min_samples_leaf)
@@ -511,7 +515,7 @@ class TreeEstimator(RunParameters, Estimator):
             layout=binner.layout,
             n_rows=setup.summary.n_rows,
             monotonic_cst=self._get_monotonic_cst(binner, self._get_loss().n_outputs),
-            max_leaf_nodes=math.inf if self.max_leaf_nodes is None else self.max_leaf_nodes,
+            max_leaf_nodes=self._count_max_leaves(setup.summary.n_rows),
             max_depth=math.inf if self.max_depth is None else self.max_depth,
             min_samples_split=min_samples_split,
             min_samples_leaf=self._count_leaf_rows(setup.run.executor.source),

@@ -180,6 +180,7 @@ class EarlyStopping:
 
     patience: int  # iterations without improvement before stopping; 0 disables early stopping
     tol: float
+    is_tol_relative: bool
     # The rows of the curve for the iterations of an earlier fit, if this one is a warm start. They
     # may belong to other data, so they take no part in the decisions.
     initial_curve: Array
@@ -222,7 +223,8 @@ class EarlyStopping:
         if not self.patience or n_scores <= self.patience:
             return math.inf
         before, *recent = self._get_monitored(curve)[-self.patience - 1 :].tolist()
-        return float(max(recent) - before)
+        unit = abs(before) if self.is_tol_relative and 0.0 < abs(before) < math.inf else 1.0
+        return float(max(recent) - before) / unit
 
     def find_best_iteration(self, curve: Array) -> int:
         """Return the number of iterations to keep, which is at least one.

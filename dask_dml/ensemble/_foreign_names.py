@@ -21,6 +21,7 @@ _REPLACEMENTS = {
     "l2_regularization": "reg_lambda lambda_l2",
     "subsample": "bagging_fraction bagging_freq subsample_freq",
     "max_features_per_tree": "colsample_bytree feature_fraction",
+    "max_thresholds": "extra_trees",
     "max_features": "colsample_bynode colsample_bylevel feature_fraction_bynode",
     "max_bins": "max_bin",
     "loss": "objective",

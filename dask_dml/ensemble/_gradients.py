@@ -57,6 +57,7 @@ class SplitSettings(NamedTuple):
     min_gain: float
     tree_feature_fraction: float  # fraction of the features that is sampled for each tree
     node_feature_fraction: float  # fraction of those that is sampled at each node
+    max_thresholds: float  # how many are drawn for a numeric feature; infinity for all
 
 
 class Derivatives(NamedTuple):

@@ -13,7 +13,7 @@ from numbers import Integral
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self, get_args
 
 import numpy as np
-from sklearn.base import is_classifier
+from sklearn.base import clone, is_classifier
 from sklearn.metrics import get_scorer
 from sklearn.utils.validation import check_is_fitted
 
@@ -87,6 +87,10 @@ _AUTO_EARLY_STOPPING_ROWS = 10_000
 # For datasets of up to this many samples, the validation set has exactly the requested size. For
 # larger ones, its size is approximate.
 _MAX_EXACT_SPLIT_ROWS = 100_000
+# Beyond this many samples, those of the validation set are not worth a second fit.
+_AUTO_REFIT_ROWS = 100_000
+# Smaller relative gains cost many trees, and mostly memorize what neighboring samples share.
+_AUTO_TOL = 0.002
 
 
 @with_parameters
@@ -98,6 +102,9 @@ class BaseHistGradientBoosting(TreeEstimator):
     learning_rate : float
         Shrinkage factor applied to the leaf values. Unlike in scikit-learn, one tree changes a
         log-odds or log prediction by at most 2, which keeps fits with rare classes from diverging.
+    max_leaf_nodes : int, "auto" or None
+        Maximum number of leaves per tree. The leaves with the highest gain are split first. For n
+        samples, "auto" is ``sqrt(n) / 4``, but from 4 to 63.
     max_iter : int
         Maximum number of boosting iterations. Each adds one tree, or one tree per class in
         multiclass classification.
@@ -111,6 +118,9 @@ class BaseHistGradientBoosting(TreeEstimator):
     max_features_per_tree : float
         Fraction of the features that is randomly sampled for each tree. `max_features` then samples
         from these for each split.
+    max_thresholds : int or None
+        Number of thresholds that are drawn at random for each numeric feature at each split. None
+        tries all. A few give smoother predictions, and 1 gives extremely randomized trees.
     interaction_cst : {"pairwise", "no_interactions"}, sequence of sets of int, or None
         Interaction constraints: sets of feature indices that are allowed to interact in a tree.
         Features that are not listed form one additional set.
@@ -133,9 +143,13 @@ class BaseHistGradientBoosting(TreeEstimator):
     n_iter_no_change : int
         Stop early if none of the last ``n_iter_no_change`` iterations has improved on the score
         that was reached just before them.
-    tol : float
-        Minimum increase in the score that keeps the fit going. It plays no part in choosing the
-        best iteration.
+    tol : float or "auto"
+        Minimum increase in the score that keeps the fit going; "auto" is 0.2 % of the score. It
+        plays no part in choosing the best iteration.
+    refit : "auto" or bool
+        Whether to fit again on all samples after early stopping has set some aside. "auto" does so
+        for up to 100,000 samples. The second fit has as many iterations for each sample as the
+        first one ran. The scores, the history, callbacks and checkpoints cover only the first.
     verbose : int
         If positive, log the losses and scores every this many iterations. The lines go to stderr,
         unless `logging` has been configured.
@@ -160,19 +174,22 @@ class BaseHistGradientBoosting(TreeEstimator):
     """
 
     learning_rate: Positive = 0.1
+    max_leaf_nodes: Count | Literal["auto"] | None = 31
     max_iter: Count = 100
     l1_regularization: NotNegative = 0.0
     l2_regularization: NotNegative = 0.0
     min_hessian_leaf: NotNegative = 1e-3
     min_gain_to_split: NotNegative = 0.0
     max_features_per_tree: PositiveFraction = 1.0
+    max_thresholds: Count | None = None
     interaction_cst: Any = None
     subsample: PositiveFraction = 1.0
     early_stopping: Literal["auto", True, False] = "auto"
     scoring: Any = "loss"
     validation_fraction: Positive | None = 0.1
     n_iter_no_change: Count = 10
-    tol: NotNegative = 1e-7
+    tol: NotNegative | Literal["auto"] = 1e-7
+    refit: Literal["auto", True, False] = False
 
     _loss_names: ClassVar[tuple[str, ...]]
     _fitted = ("train_score", "validation_score")
@@ -237,7 +254,7 @@ class BaseHistGradientBoosting(TreeEstimator):
             raise IncompatibleError("with X_val, give both offset and offset_val, or neither")
         self._check_scored_data(rows if validation is None else validation)
 
-        solver, state, _ = self._grow(
+        solver, state, source = self._grow(
             rows,
             partial(self._make_solver, rows, validation),
             offset=offset,
@@ -253,12 +270,37 @@ class BaseHistGradientBoosting(TreeEstimator):
         has_validation_score = self.do_early_stopping_ and solver.stopping.has_validation_set
         self.train_score_ = train_score if self.do_early_stopping_ else np.empty(0)
         self.validation_score_ = validation_score if has_validation_score else np.empty(0)
+        is_small = sum(source.row_chunks) <= _AUTO_REFIT_ROWS
+        wants_refit = is_small if self.refit == "auto" else self.refit
+        held_out_fraction = solver.init_step.validation_fraction
+        if wants_refit and held_out_fraction:
+            # A small validation set often peaks early by chance, and too few trees cost the most.
+            n_iter = math.ceil(state.n_iter / (1.0 - held_out_fraction))
+            self._refit(n_iter, X, y, sample_weight, offset)
         if problem := solver.stopping.describe_problem(state.curve):
             message = f"{type(self).__name__}(scoring={self.scoring!r}): the score {problem}"
             warn_at_call_site(message, DataWarning)
         elif has_validation_score and self.n_iter_ == 1 < state.n_iter:
             warn_of_first_round(self, has_given_set=validation is not None)
         return self
+
+    def _refit(
+        self, n_iter: int, X: object, y: object, sample_weight: object, offset: object
+    ) -> None:
+        """Replace the trees with new ones from all samples."""
+        final = clone(self).set_params(
+            max_iter=min(n_iter, self.max_iter),
+            early_stopping=False,
+            callbacks=(),
+            checkpoint=None,
+            verbose=0,
+        )
+        final.fit(X, y, sample_weight, offset=offset)
+        self.n_iter_ = final.n_iter_
+        self.n_passes_ += final.n_passes_
+        self._ensemble = final._ensemble
+        self._categories = final._categories
+        del self._curve  # A later warm start must not take it for that of these trees.
 
     def _open_validation_set(
         self, X: object, y: object, sample_weight: object, offset: object
@@ -394,6 +436,7 @@ class BaseHistGradientBoosting(TreeEstimator):
             min_gain=float(self.min_gain_to_split),
             tree_feature_fraction=float(self.max_features_per_tree),
             node_feature_fraction=float(self.max_features),
+            max_thresholds=float(self.max_thresholds or math.inf),
         )
         has_closed_form_baseline = isinstance(loss, DevianceLoss) or loss.link == "logit"
         return BoostingSettings(
@@ -402,6 +445,11 @@ class BaseHistGradientBoosting(TreeEstimator):
             interaction_groups=self._get_interaction_groups(binner),
             is_baseline_exact=has_closed_form_baseline and not self._has_offset,
         )
+
+    def _count_max_leaves(self, n_rows: int) -> float:
+        if self.max_leaf_nodes != "auto":
+            return super()._count_max_leaves(n_rows)
+        return min(max(math.isqrt(n_rows) // 4, 4), 63)
 
     def _decide_early_stopping(self, n_rows: int, has_validation_set: bool) -> bool:
         """Return whether to use early stopping. Raise if it is requested but has no score."""
@@ -432,7 +480,8 @@ class BaseHistGradientBoosting(TreeEstimator):
         scorer = self._get_scorer()
         stopping = EarlyStopping(
             patience=patience,
-            tol=self.tol,
+            tol=_AUTO_TOL if self.tol == "auto" else self.tol,
+            is_tol_relative=self.tol == "auto",
             initial_curve=curve,
             has_validation_set=has_validation_set,
             verbose=int(self.verbose),
@@ -590,6 +639,11 @@ class BaseHistGradientBoosting(TreeEstimator):
         if not (callable(loss) or is_loss_name):
             names = join_reprs(self._loss_names)
             raise wrong_argument(self, "loss", f"{names} or a function", IncompatibleError)
+        if self.refit and self.warm_start:
+            raise IncompatibleError(
+                f"{type(self).__name__}(refit={self.refit!r}) would replace the trees that "
+                "warm_start=True keeps: set one of them to False"
+            )
         if not isinstance(self.verbose, Integral):
             raise wrong_argument(self, "verbose", "an integer, the number of iterations per line")
 

@@ -106,18 +106,27 @@ struct BestSplit {
 template <class Int>
 class ThresholdSearch {
   public:
-    explicit ThresholdSearch(Index max_bins)
-        : sums_(empty<Int>(N_HISTOGRAM_ROWS, max_bins)), gains_(empty<double>(max_bins)) {}
+    ThresholdSearch(Index max_bins, double max_thresholds)
+        : max_thresholds_(max_thresholds),
+          sums_(empty<Int>(N_HISTOGRAM_ROWS, max_bins)),
+          gains_(empty<double>(max_bins)) {}
 
-    // Replace the `best` split if a threshold has a higher gain.
-    void improve(BestSplit& best, const SearchedNode& node, Bins<Int> bins, Index monotonic_cst) {
+    // Replace the `best` split if a threshold has a higher gain. If there are too many thresholds,
+    // `seed` draws some.
+    void improve(
+        BestSplit& best,
+        const SearchedNode& node,
+        Bins<Int> bins,
+        Index monotonic_cst,
+        uint64_t seed
+    ) {
         const bool has_missing = bins.counts[0] > 0;
         for (const bool tries_missing_left : {false, true}) {
             if (tries_missing_left && !has_missing) {
                 break;
             }
             const Bins<Int> left = list_thresholds(bins, tries_missing_left);
-            const std::optional<Index> k = find_better(best.gain, node, left, monotonic_cst);
+            const std::optional<Index> k = find_better(best.gain, node, left, monotonic_cst, seed);
             if (!k) {
                 continue;
             }
@@ -175,10 +184,14 @@ class ThresholdSearch {
         return has_numbers_on_right ? (occupied + last_empty) / 2 : last_empty;
     }
 
-    // Fill `gains_`, and return the first threshold with the highest gain, if that beats
-    // `min_gain`.
+    // Return the threshold with the highest gain, if that beats `min_gain`, and store it in
+    // `gains_`.
     std::optional<Index> find_better(
-        double min_gain, const SearchedNode node, Bins<Int> left, double monotonic_cst
+        double min_gain,
+        const SearchedNode node,
+        Bins<Int> left,
+        double monotonic_cst,
+        uint64_t seed
     ) const {
         // The counts ascend, so the thresholds that leave both children enough samples are
         // adjacent.
@@ -193,27 +206,48 @@ class ThresholdSearch {
         }
 
         const View<double> gains = gains_;
-        Index n_better = 0;
-        for (Index k = start; k < stop; k++) {
+        const auto evaluate = [&](Index k) {
             const double g = left.gradients[k] * node.gradient_unit;
             const double h = left.hessians[k] * node.hessian_unit;
             const auto outcome = node.evaluate(g, h);
             double gain = h >= node.min_hessian_leaf ? outcome.gain : 0.0;
             gain = node.sums.hessians - h >= node.min_hessian_leaf ? gain : 0.0;
-            gain = monotonic_cst * outcome.increase >= 0.0 ? gain : 0.0;
-            gains[k] = gain;
-            n_better += gain > min_gain;  // Unlike finding the maximum, this is vectorized.
-        }
+            gains[k] = monotonic_cst * outcome.increase >= 0.0 ? gain : 0.0;
+        };
         std::optional<Index> best;
-        for (Index k = start; k < stop && n_better > 0; k++) {
+        const auto keep_if_better = [&](Index k) {
             if (gains[k] > min_gain) {
                 min_gain = gains[k];
                 best = k;
             }
+        };
+
+        if (stop - start > max_thresholds_) {
+            for (Index draw = 0; draw < max_thresholds_; draw++) {
+                const Index k = start + mix_bits(seed + draw) % (stop - start);
+                evaluate(k);
+                keep_if_better(k);
+            }
+            const bool can_split_off_missing = stop == left.size();
+            if (can_split_off_missing) {
+                evaluate(stop - 1);
+                keep_if_better(stop - 1);
+            }
+            return best;
+        }
+
+        Index n_better = 0;
+        for (Index k = start; k < stop; k++) {
+            evaluate(k);
+            n_better += gains[k] > min_gain;  // Unlike finding the maximum, this is vectorized.
+        }
+        for (Index k = start; k < stop && n_better > 0; k++) {
+            keep_if_better(k);
         }
         return best;
     }
 
+    double max_thresholds_;
     // For each threshold: the sums of the left child, and the gain.
     Buffer<Int, 2> sums_;
     Buffer<double> gains_;
@@ -396,7 +430,7 @@ class SplitSearch {
           settings_(settings),
           scales_(scales),
           sampler_(features.layout.n_features()),
-          thresholds_(WORD_BITS * table.bitsets.shape(1)) {}
+          thresholds_(WORD_BITS * table.bitsets.shape(1), settings.max_thresholds) {}
 
     // Write a node's best split to the table, with its children in two rows from `left_child` on.
     void examine(
@@ -432,7 +466,8 @@ class SplitSearch {
             if (layout.is_category[feature]) {
                 improve_by_categories(best, searched, bins);
             } else {
-                thresholds_.improve(best, searched, bins, features_.monotonic_cst[feature]);
+                const uint64_t seed = mix_bits(mix_bits(node.path) + feature);
+                thresholds_.improve(best, searched, bins, features_.monotonic_cst[feature], seed);
             }
             if (best.gain > gain_before) {
                 node.column = feature;

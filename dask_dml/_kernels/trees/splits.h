@@ -18,6 +18,7 @@ struct SplitSettings {
     double min_gain;
     double tree_feature_fraction;
     double node_feature_fraction;
+    double max_thresholds;
     FIELDS(
         l1_regularization,
         l2_regularization,
@@ -25,7 +26,8 @@ struct SplitSettings {
         min_hessian_leaf,
         min_gain,
         tree_feature_fraction,
-        node_feature_fraction
+        node_feature_fraction,
+        max_thresholds
     )
 };
 

@@ -33,6 +33,8 @@ OPTIONAL_KEYS = {
     "has_many_strings",
     "has_exact_ids",
     "_n_one_hot",
+    "max_thresholds",
+    "refit",
 }
 # The archive also records the version of a library that we no longer use.
 RETIRED_KEY = "/environment/numba"

@@ -5,12 +5,14 @@ from __future__ import annotations
 from dataclasses import astuple
 
 import dask.array as da
+import dask.dataframe as dd
 import numpy as np
 import pytest
 from distributed import Client, LocalCluster, get_worker
 from support.bits import same_bits
 from support.tiers import seeds
 
+import dask_dml as dml
 from dask_dml.chaos import compare
 from dask_dml.ensemble import HistGradientBoostingClassifier, RandomForestClassifier
 
@@ -81,3 +83,18 @@ def test_trees_are_identical_while_workers_are_killed_and_stopped(client, rows, 
     grow = grow_forest if seed % 4 == 1 else fit
     (trial,) = compare(lambda _: grow(two), client, seeds=[seed], length_s=3.0)
     assert trial.is_same, trial
+
+
+@pytest.mark.slow
+def test_the_tabular_pipeline_is_the_same_while_workers_are_killed(client, rows, local):
+    table = dd.from_dask_array(rows[0][:3_000], columns=list("abcdef"))
+    table["g"] = (100 * table["a"]).round().astype(str)
+
+    def predict(runtime):
+        model = dml.tabular_pipeline("classifier", runtime=runtime)
+        model[-1].set_params(max_iter=10)
+        return model.fit(table, table["a"] > table["b"]).predict_proba(table.head(100))
+
+    (trial,) = compare(lambda _: predict(dml.Runtime(client)), client, seeds=[0], length_s=3.0)
+    assert trial.is_same, trial
+    assert same_bits(predict(dml.Runtime(client)), predict(local))
