@@ -347,7 +347,7 @@ def _read_time(encoder: TimeEncoder, feature: Feature, schema: ColumnSchema) -> 
         raise CannotExportError(
             f"column {encoder.column!r} holds {encoder.expected} as text, which other programs "
             f"would parse differently: convert it with pandas.to_datetime(..., format="
-            f"{encoder.form!r}) and fit again"
+            f"{'mixed' if '%b' in encoder.form else encoder.form!r}) and fit again"
         )
     seconds = as_number(feature, "instant" if encoder.zone or schema.has_offset else "time")
     microseconds = _round_to_microseconds(seconds)

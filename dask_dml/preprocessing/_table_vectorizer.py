@@ -71,7 +71,7 @@ from dask_dml._tables.encoding.encoders import (
     VectorEncoder,
 )
 from dask_dml._tables.encoding.folds import N_FOLDS, AtRandom, ByPeriod, ByValues, Folds
-from dask_dml._tables.encoding.high_cardinality import MAX_CLASSES, TargetMeans
+from dask_dml._tables.encoding.high_cardinality import TargetMeans
 from dask_dml._tables.encoding.interactions import choose_pairs
 from dask_dml._tables.encoding.schema import (
     BatchCheck,
@@ -109,7 +109,7 @@ from dask_dml.errors import DataError, IncompatibleError
 
 _SCALARS = (str, float, int, bool)  # For these, `is_list_like` is slow and not needed.
 # For each `target_type`, up to how many whole numbers are classes.
-_MAX_CLASSES = {"auto": MAX_CLASSES, "binary": 2, "multiclass": sys.maxsize, "continuous": 0}
+_MAX_CLASSES = {"auto": 10, "binary": 2, "multiclass": sys.maxsize, "continuous": 0}
 # The kinds that need a target, and what comes closest without one.
 _KINDS_WITHOUT_TARGET = {"target": "frequency", "words": "text", NUMBERED_ID: "number"}
 
@@ -139,7 +139,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
       frequent categories keep one-hot features.
     - Strings of several words that are too many for one-hot features also get the target means of
       their words, if these predict more than the whole string does. They cannot be exported.
-    - Whole numbers with over 255 values also get their target mean, if a value predicts more than
+    - Whole numbers with over ten values also get their target mean, if a value predicts more than
       its neighbors do, as an id does. Amounts with a smooth effect stay plain numbers.
     - Dates and times, including text like 2024-12-31 or 31.12.2024, become year, month, weekday,
       hour and day of the month. To extrapolate to later dates, the training data must span a week
@@ -226,7 +226,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
 
     ``fit(X, y).transform(X)`` differs from ``fit_transform(X, y)`` if there are target means. The
     latter, which a pipeline calls, encodes each row with the targets of the other four of five
-    folds, so that its own target does not leak. Each of up to 10 classes gets a feature, or only
+    folds, so that its own target does not leak. Each of up to 100 classes gets a feature, or only
     one of two. The means are shrunk as far as the folds disagree [2]_.
 
     With ``fold_by="auto"``, each column gets the first of these folds that its categories span:

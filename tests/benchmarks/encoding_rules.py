@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import itertools
-import json
 import math
 import statistics
-import subprocess
 import sys
-import tempfile
 import warnings
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
@@ -21,6 +18,7 @@ import pandas as pd
 from figures import Figure, Part, say
 from real_tables import MAX_ROWS, TABLES, Split, load_splits
 from sklearn.pipeline import make_pipeline
+from table_peers import measure_peer
 
 sys.path.append(str(Path(__file__).resolve().parent.parent))
 from support import id_tables
@@ -141,15 +139,13 @@ def bench_rules(scale: float) -> Part:
 def bench_against_skrub(scale: float, python: str) -> Part:
     """Compare our vectorizer and trees with skrub's vectorizer and LightGBM."""
     tables = {name: [*load_splits(name, int(scale * MAX_ROWS))] for name in TABLES}
-    with tempfile.TemporaryDirectory(prefix="dml-bench-") as folder:
-        pd.to_pickle(tables, f"{folder}/splits")
-        command = [python, Path(__file__).with_name("encoding_peer.py"), f"{folder}/splits"]
-        theirs = json.loads(subprocess.check_output(command))
+    outcomes = measure_peer("skrub with LightGBM's defaults", tables, python)
     ratios = {}
     for name, splits in tables.items():
         with warnings.catch_warnings(action="ignore"):
             ours = [measure_loss(split, for_trees=True) for split in splits]
-        ratios[name] = statistics.geometric_mean(ours) / statistics.geometric_mean(theirs[name])
+        theirs = [outcome.loss for outcome in outcomes[name]]
+        ratios[name] = statistics.geometric_mean(ours) / statistics.geometric_mean(theirs)
     n_better = sum(ratio < 1 / HARM for ratio in ratios.values())
     worse = ", ".join(f"{name} {ratio:.2f}" for name, ratio in ratios.items() if ratio > HARM)
     what = f"test loss of trees over skrub's with LightGBM, median of {len(ratios)} tables"

@@ -205,9 +205,9 @@ def test_odd_texts_get_finite_features():
     assert features[4].tolist() == features[5].tolist()
 
 
-def test_ten_of_fifty_classes_get_a_feature():
+def test_each_of_fifty_classes_gets_a_feature():
     X, _ = make_texts(LATIN[:50])
-    assert TableVectorizer().fit_transform(X[["c"]], X["c"].str.split().str[0]).shape[1] == 10
+    assert TableVectorizer().fit_transform(X[["c"]], X["c"].str.split().str[0]).shape[1] == 50
 
 
 def test_ids_may_be_floats_unless_these_round_them():
@@ -243,3 +243,25 @@ def test_product_codes_are_categories_without_a_warning(tmp_path):
     codes = [*map(str, range(85_000, 85_097)), "85123A", "85099B", "POST"] * 20
     pd.DataFrame({"c": codes}).to_csv(tmp_path / "lines.csv", index=False)
     assert get_kind(dml.read_frame(tmp_path), None) == "one-hot"
+
+
+@pytest.mark.parametrize("n_stores", [40, 200])
+def test_a_few_dozen_numbered_stores_are_ids_but_a_smooth_count_is_not(n_stores):
+    rng = np.random.default_rng(0)
+    X = pd.DataFrame({"c": rng.integers(n_stores, size=4_000), "x": rng.normal(size=4_000)})
+    noise = rng.normal(0, 0.3, len(X))
+    assert get_kind(X, rng.normal(size=n_stores)[X["c"]] + noise) == "number+target"
+    assert get_kind(X, X["c"] / n_stores + noise) == "number"
+
+
+def make_tickets(n_teams):
+    rng = np.random.default_rng(0)
+    team = rng.integers(n_teams, size=3_000)
+    subjects = [f"t{t} w{rng.integers(300)} w{rng.integers(300)}" for t in team]
+    return pd.DataFrame({"c": subjects}), team.astype(str)
+
+
+def test_each_of_many_classes_gets_the_means_of_words_or_fit_warns():
+    assert len(TableVectorizer().fit(*make_tickets(30)).get_feature_names_out()) == 30
+    with pytest.warns(DataWarning, match="only the 100 most frequent classes"):
+        TableVectorizer().fit(*make_tickets(101))

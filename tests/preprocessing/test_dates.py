@@ -8,6 +8,7 @@ from sklearn.linear_model import LogisticRegression, Ridge
 from sklearn.pipeline import make_pipeline
 
 import dask_dml as dml
+from dask_dml.errors import DataWarning
 from dask_dml.preprocessing import TableVectorizer
 
 TREND = {"day": "trend"}
@@ -174,3 +175,25 @@ def test_trees_get_single_days_once_years_can_be_compared_or_on_request():
     assert [*vectorizer.fit_transform(table[:200])] == ["day.month", "day.weekday"]
     vectorizer.set_params(encodings={"day": "calendar"})
     assert [*vectorizer.fit_transform(table[:200])][2:] == ["day.day_of_month", "day.days"]
+
+
+@pytest.mark.parametrize(
+    "spelling",
+    ["%B %d, %Y", "%d-%b-%y", "%m/%d/%y", "%d%b%Y", "%A, %dth %B %Y", "%b. %d %Y %I:%M %p"],
+)
+def test_other_spellings_of_dates_give_the_same_features(spelling):
+    table = daily("2019-01-01", "2020-06-30", n_rows=1)
+    text = table.assign(day=table["day"].dt.strftime(spelling))
+    expected = TableVectorizer(for_trees=True).fit_transform(table)
+    vectorizer = TableVectorizer(for_trees=True)
+    pd.testing.assert_frame_equal(vectorizer.fit_transform(text), expected)
+    one_row = vectorizer.transform(text.iloc[250].to_dict())
+    assert one_row.iloc[0].tolist() == expected.iloc[250].tolist()
+
+
+def test_a_file_keeps_years_of_two_digits_as_text(tmp_path):
+    (tmp_path / "a.csv").write_text("born,joined\n26-Oct-55,14 August 2020\n3-May-98,1 May 2021\n")
+    with pytest.warns(DataWarning, match="(?s)'born'.*century"):
+        table = dml.read_frame(tmp_path / "a.csv").compute()
+    assert table["born"].tolist() == ["26-Oct-55", "3-May-98"]
+    assert table["joined"].dt.year.tolist() == [2020, 2021]

@@ -183,7 +183,7 @@ def test_trees_keep_what_target_means_cannot_tell_or_say_so():
     X, y = make_orders(n_rows=12_000, n_customers=300)
     vectorizer = TableVectorizer(for_trees=True)
     assert vectorizer.fit(X, y + 1.7e9).transform(X)["customer.target_mean"].nunique() == 300
-    many_classes = pd.qcut(y, 20).astype("str")
+    many_classes = pd.qcut(y, 120).astype("str")
     assert vectorizer.fit_transform(X, many_classes)["customer"].nunique() > 290
     assert "no more than chance" in vectorizer.fit(X, X["x"]).describe()["reason"]["customer"]
 

@@ -88,20 +88,39 @@ _LOOSE_DURATION = re.compile(
     r"|seconds?|ms) ?)+)",
     re.ASCII,
 )
-# Date formats other than ISO 8601, and the time-of-day formats that may follow them.
+# Date formats other than ISO 8601, and the time-of-day formats that may follow them. A date may
+# follow its weekday, its day may be an ordinal, and %b stands for any spelling of an English month.
+_YEAR_LAST = (
+    "%d.%m.", "%d/%m/", "%m/%d/",
+    "%d %b ", "%d %b, ", "%d-%b-", "%d/%b/", "%d%b", "%b %d, ", "%b %d ", "%b-%d-",
+)  # fmt: skip
 _DATES = (
-    "%d.%m.%Y", "%d/%m/%Y", "%m/%d/%Y", "%d-%m-%Y", "%m-%d-%Y", "%Y/%m/%d", "%Y.%m.%d",
-    "%d %b %Y", "%d-%b-%Y", "%b %d, %Y",
+    *(start + year for year in ("%Y", "%y") for start in _YEAR_LAST),
+    "%d-%m-%Y", "%m-%d-%Y", "%Y/%m/%d", "%Y.%m.%d", "%Y-%b-%d", "%b %Y",
 )  # fmt: skip
 _CLOCKS = ("", " %H:%M", " %H:%M:%S", " %I:%M %p", " %I:%M:%S %p")
 _SWAP_DAY_AND_MONTH = str.maketrans("dm", "md")
-_DIGITS = {"%Y": r"\d{4}", "%p": "[AaPp][Mm]", "%b": "[A-Za-z]{3}"}
+_MONTHS = (
+    "jan(?:uary)?|feb(?:ruary)?|mar(?:ch)?|apr(?:il)?|may|june?|july?|aug(?:ust)?"
+    "|sep(?:t|tember)?|oct(?:ober)?|nov(?:ember)?|dec(?:ember)?"
+)
+_WEEKDAYS = "(?:mon|tue|tues|wed|wednes|thu|thurs|fri|sat|satur|sun)(?:day)?"
+_ORDINALS = "st|nd|rd|th"
+_DIRECTIVES = {
+    "%Y": r"\d{4}",
+    "%y": r"\d\d",
+    "%d": rf"\d\d?(?:{_ORDINALS})?",
+    "%b": rf"(?:{_MONTHS})\.?",
+    "%p": "[ap]m",
+}
+# What `strptime` would not take: a weekday, an ordinal's suffix, and a month's further letters.
+_SURPLUS = re.compile(rf"(?i)^{_WEEKDAYS},? |(?<=\d)(?:{_ORDINALS})|(?<=[a-z]{{3}})[a-z]*\.?")
 ISO = "ISO8601"
 # Every run of letters that the formats above allow, in any case.
 _FORMAT_WORDS = "|".join([
     *sorted(unit for unit in UNITS if unit.isalpha()),
     "inf|infinity",
-    "t|z|utc|am|pm|jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec",
+    f"t|z|utc|am|pm|{_MONTHS}|{_WEEKDAYS}|{_ORDINALS}",
     "p|pt|dt|w|days?|h|hours?|m|min|minutes?|s|sec|seconds?|ms",
 ])  # fmt: skip
 # The letters d (days) and e (exponent) abound in hashes, so they count only where they make sense.
@@ -118,24 +137,17 @@ _PATTERN_BYTES = 220
 
 
 @cache
-def _time_patterns() -> dict[str, re.Pattern[str]]:
-    """Return a regular expression for each datetime format, such as "%d.%m.%Y"."""
+def _compile_time_formats(*forms: str) -> re.Pattern[str]:
+    """Return a regular expression for any of some datetime formats, such as "%d.%m.%Y"."""
 
     def translate(directive: re.Match[str]) -> str:
-        # A directive such as %d or %m matches one or two digits, unless it is listed.
-        return _DIGITS.get(directive[0], r"\d{1,2}")
+        # A directive such as %m or %H matches one or two digits, unless it is listed.
+        return _DIRECTIVES.get(directive[0], r"\d\d?")
 
-    patterns = {ISO: _ISO_TIME}
-    for date, clock in product(_DATES, _CLOCKS):
-        form = date + clock
-        patterns[form] = re.compile(re.sub(r"%\w", translate, re.escape(form)), re.ASCII)
-    return patterns
-
-
-@cache
-def _any_time_pattern() -> re.Pattern[str]:
-    """Match the start of every format in `_time_patterns`."""
-    return re.compile("|".join(_time_patterns()[form].pattern for form in (ISO, *_DATES)))
+    if forms == (ISO,):
+        return _ISO_TIME
+    alternatives = re.sub(r"%\w", translate, "|".join(map(re.escape, forms)))
+    return re.compile(f"(?:{_WEEKDAYS},? )?(?:{alternatives})", re.ASCII | re.IGNORECASE)
 
 
 @dataclass(frozen=True)
@@ -258,10 +270,12 @@ def summarize_text(text: pa.Array, rows: NDArray[np.int64] | None = None) -> Tex
 
 def _list_time_formats(patterns: Collection[str]) -> list[str]:
     """Return the datetime formats that at least one of the digit patterns fits."""
-    date_patterns = list(filter(_any_time_pattern().match, patterns))
-    return [
-        form for form, regex in _time_patterns().items() if any(map(regex.fullmatch, date_patterns))
-    ]
+    forms = [ISO]
+    # Most text has no dates, and is spared the compiling of each format.
+    if dated := list(filter(_compile_time_formats(*_DATES).match, patterns)):
+        dates = [date for date in _DATES if any(map(_compile_time_formats(date).match, dated))]
+        forms += map("".join, product(dates, _CLOCKS))
+    return [form for form in forms if any(map(_compile_time_formats(form).fullmatch, patterns))]
 
 
 def _count_patterns(
@@ -519,7 +533,7 @@ def parse_times(text: pa.Array, form: str, zone: str | None = None) -> Times:
     import pyarrow as pa
     from pyarrow import compute
 
-    regex = _time_patterns()[form]
+    regex = _compile_time_formats(form)
     codes, patterns = _encode_patterns(text)
     is_pattern_valid = [bool(regex.fullmatch(pattern.strip())) for pattern in patterns]
     valid_patterns = compress(patterns, is_pattern_valid)
@@ -538,7 +552,7 @@ def _parse_times_with_pandas(text: pa.Array, form: str, zone: str | None) -> Tim
     import pandas as pd
 
     codes, distinct = _factorize(text)
-    stripped = pd.Series([value.strip() for value in distinct], dtype=object)
+    stripped = pd.Series([_strip_time(value, form) for value in distinct], dtype=object)
     utc_times = pd.to_datetime(stripped, format=form, errors="coerce", utc=True)
     local = utc_times.dt.tz_localize(None)
     if zone is not None:
@@ -555,20 +569,16 @@ def parse_time(text: str, form: str) -> datetime | None:
     ISO 8601 is tried first, then the format ``form``, and then all other known formats.
     """
     text = text.strip()
-    parsed = {
-        candidate: _try_time_format(text, candidate)
-        for candidate, regex in _time_patterns().items()
-        if regex.fullmatch(text)
-    }
+    parsed = {each: _try_time_format(text, each) for each in _list_time_formats([text])}
     preferred = parsed.get(ISO) or parsed.get(form)
     if preferred:
         return preferred
     # Never swap day and month: "08/13/2024" is invalid in a column of dates like "13/08/2024".
-    swapped_date = form.partition(" ")[0].translate(_SWAP_DAY_AND_MONTH)
+    swapped_date = form.partition(" ")[0].translate(_SWAP_DAY_AND_MONTH).lower()
     others = {
         time
         for candidate, time in parsed.items()
-        if time is not None and candidate.partition(" ")[0] != swapped_date
+        if time is not None and candidate.partition(" ")[0].lower() != swapped_date
     }
     return others.pop() if len(others) == 1 else None
 
@@ -576,9 +586,14 @@ def parse_time(text: str, form: str) -> datetime | None:
 def _try_time_format(text: str, form: str) -> datetime | None:
     with suppress(ValueError):  # raised for impossible dates, such as 2024-02-30
         if form != ISO:
-            return datetime.strptime(text, form)
+            return datetime.strptime(_strip_time(text, form), form)
         return datetime.fromisoformat(text.replace(" UTC", "Z").replace(" Z", "Z"))
     return None
+
+
+def _strip_time(text: str, form: str) -> str:
+    """Shorten " Friday, August 14th, 2020" to "Aug 14, 2020", which its format can parse."""
+    return text.strip() if form == ISO else _SURPLUS.sub("", text.strip())
 
 
 def _factorize(text: pa.Array) -> tuple[NDArray[np.intp], list[str]]:

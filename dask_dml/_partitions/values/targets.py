@@ -22,10 +22,12 @@ class TargetKind(Enum):
     NONE = "none"
 
 
-def count_numbers(y: ArrayLike) -> int:
-    """Count the distinct values of a numeric target. Returns 0 for text and booleans."""
+def count_numbers(y: ArrayLike) -> float:
+    """Count the distinct whole numbers of a target: 0 for text or booleans, inf for fractions."""
     values = np.asarray(y)
-    return len(np.unique(values)) if values.dtype.kind in "iuf" else 0
+    if values.dtype.kind not in "iuf":
+        return 0
+    return np.inf if np.any(np.floor(values) < values) else len(np.unique(values))
 
 
 def advise_on_text(y: NDArray[np.generic]) -> str:

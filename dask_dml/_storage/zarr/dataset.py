@@ -473,8 +473,8 @@ def list_classes(dataset: Dataset) -> NDArray[Any] | None:
     return values
 
 
-def count_target_numbers(dataset: Dataset) -> int:
-    """Count the distinct numbers among the targets of a dataset's stored sample."""
+def count_target_numbers(dataset: Dataset) -> float:
+    """Apply `count_numbers` to the targets of a dataset's stored sample."""
     if dataset.y is None:
         return 0
     (y,) = read_arrays({"y": dataset._arrays["sample/y"]}).values()

@@ -29,6 +29,7 @@ from dask_dml._tables.encoding.high_cardinality import (
     choose_labels,
     fit_target_means,
     fit_word_means,
+    has_unencoded_classes,
 )
 from dask_dml._tables.encoding.select_encoder import (
     NUMBERED_ID,
@@ -36,7 +37,7 @@ from dask_dml._tables.encoding.select_encoder import (
     EncoderOptions,
     cannot_encode,
 )
-from dask_dml._tables.encoding.summaries import MANY_CATEGORIES, TableSummary
+from dask_dml._tables.encoding.summaries import FEW_NUMBERS, TableSummary
 from dask_dml._tables.encoding.words import count_words, have_several_words, score_texts
 
 _N_RAREST_WORDS = 200
@@ -52,7 +53,7 @@ def may_add_means(choice: EncoderChoice, table: TableSummary, options: EncoderOp
         return False
     column = table.columns[choice.column]
     if isinstance(choice.encoder, NumberEncoder):
-        return len(column.whole_numbers or column.name_counts) > MANY_CATEGORIES
+        return len(column.whole_numbers or column.name_counts) > FEW_NUMBERS
     wants_words = options.text == "words" and choice.has_many_strings
     return wants_words and have_several_words(column.name_counts.names)
 
@@ -152,6 +153,13 @@ def _add_word_means(
             "rows that share a rare word nearly always have the same target, so the model will "
             "rely on it. If they are variants of one text, name a column that marks them with "
             "fold_by. Otherwise, give it the kind 'words' in encodings"
+        )
+        means = replace(means, caveat=caveat)
+
+    if has_unencoded_classes(words):
+        caveat = (
+            f"only the {len(means.labels)} most frequent classes get the target means of its "
+            "words. For the others, give it the kind 'text' in encodings, or use TfidfVectorizer"
         )
         means = replace(means, caveat=caveat)
 

@@ -155,7 +155,9 @@ def do_neighbors_differ(
     shares = (multiply(lower, lower) + multiply(upper, upper)) / 2 - multiply(lower, upper)
     precisions = (1 / n_rows[lower] + 1 / n_rows[upper] + 2 * _TYPICAL_SHARE) ** -2
     terms = precisions * shares
-    return _is_sum_significant(terms) and terms.sum() > _NEGLIGIBLE_SHARE * precisions.sum()
+    # The terms of a few dozen large categories vary too much, but nearly all are positive.
+    is_significant = _is_sum_significant(terms) or _is_sum_significant(np.sign(terms))
+    return is_significant and terms.sum() > _NEGLIGIBLE_SHARE * precisions.sum()
 
 
 def does_score_add(

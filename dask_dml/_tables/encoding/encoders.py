@@ -183,7 +183,7 @@ class NumberEncoder:
     def expected(self) -> str:
         if self.form == DURATION:
             return "durations like '0 days 01:30:00' or '90min'"
-        return f"numbers like {self.center:.2f}"
+        return "numbers like 4.50 or 12"
 
     def encode(self, values: Column, numbers: Numbers, codes: Codes) -> RowMask:
         parsed = read_floats(values, self.form)

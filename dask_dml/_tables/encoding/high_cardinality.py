@@ -27,6 +27,7 @@ from dask_dml._tables.encoding.credibility import estimate_credibility
 from dask_dml._tables.encoding.folds import N_FOLDS, ByValues, Folds
 from dask_dml._tables.encoding.summaries import SummaryOptions
 from dask_dml._tables.encoding.target_sums import (
+    MAX_TARGET_CLASSES,
     TargetSums,
     select_training_groups,
     shrink_means,
@@ -38,8 +39,6 @@ from dask_dml._utils.typing import Array
 _MIN_COMPARED = 0.1
 # The folds of fewer categories than this cannot show that even large differences are significant.
 _MIN_TESTED = 20
-# At most this many classes get a feature each. A numeric target with more values is continuous.
-MAX_CLASSES = 10
 # A table of up to this many categories keeps their names, and so can be exported.
 MAX_EXPORTED_CATEGORIES = 50_000
 # Beyond the `_ALWAYS_KEPT` most frequent categories, those whose own mean would have less than this
@@ -134,7 +133,7 @@ class TargetMeans:
 def has_unencoded_classes(counts: CategoryCounts) -> bool:
     """Whether the target has more classes than get a target mean."""
     labels = None if counts.target is None else counts.target.labels
-    return labels is not None and len(labels) > MAX_CLASSES
+    return labels is not None and len(labels) > MAX_TARGET_CLASSES
 
 
 def fit_target_means(
@@ -289,7 +288,7 @@ def choose_labels(sums: TargetSums) -> list[object]:
         return [None]
     if len(sums.labels) <= 2:
         return [sums.labels[-1]]
-    largest = locate_largest(sums.count_labels(), MAX_CLASSES)
+    largest = locate_largest(sums.count_labels(), MAX_TARGET_CLASSES)
     return list(sums.labels[np.sort(largest)])
 
 

@@ -36,7 +36,7 @@ from dask_dml._tables.encoding.category_counts import CategoryCounts
 from dask_dml._tables.encoding.encoders import MISSING, OTHER, Encoder, NumberEncoder, TimeEncoder
 from dask_dml._tables.encoding.high_cardinality import PackedNames, TargetMeans
 from dask_dml._tables.encoding.summaries import (
-    MANY_CATEGORIES,
+    FEW_NUMBERS,
     Calendar,
     ColumnSummary,
     TableSummary,
@@ -49,9 +49,6 @@ _FREE_TEXT_WORDS = 3.0
 # If a column's absolute skewness exceeds this, a log-transformed copy is added as a second feature.
 # For comparison, the skewness of an exponential distribution is 2.
 _SKEWNESS = 2.0
-# A numeric column with at most this many distinct values is also one-hot encoded, since its effect
-# is rarely linear. With only two values, one-hot features would add nothing.
-_FEW_NUMBERS = 10
 # The distinct numbers in a text column are counted only if it has at most this many distinct
 # strings. Counting requires parsing, since strings such as "1" and "1.0" denote the same number.
 _FEW_TEXTS = 100
@@ -77,6 +74,7 @@ _MIN_COVERAGE = 0.05
 _NEARLY_UNIQUE = 0.95
 # A column has high cardinality if it has more categories than fit in a byte, or if at least
 # `_MANY_RARE` rare ones make up `_RARE_FRACTION` of its values.
+MANY_CATEGORIES = 255
 _MANY_RARE = 50
 _RARE_FRACTION = 0.5
 # In such a column, a category with this fraction of the rows gets its own feature in any case.
@@ -262,7 +260,7 @@ def _try_times(name: str, table: TableSummary, options: EncoderOptions) -> Encod
             return _choose_time(name, table, options, times=times, form=form, unread=unread)
     # No single format fits. Dates are then usable only as categories, if there are few.
     is_mostly_dates = 2 * column.text.times.total() > _count_given(column, table.n_rows)
-    if is_mostly_dates and len(column.categories) > _FEW_NUMBERS and name not in options.encodings:
+    if is_mostly_dates and len(column.categories) > FEW_NUMBERS and name not in options.encodings:
         return _leave_out(name, _describe_ambiguous_dates(column))
     return None
 
@@ -633,7 +631,7 @@ def _count_numbers(
     for number, n in zip(parsed, text_counts.counts, strict=True):
         if math.isfinite(number):
             counts[float(number)] += int(n)
-    return counts if len(counts) <= _FEW_NUMBERS else {}
+    return counts if len(counts) <= FEW_NUMBERS else {}
 
 
 def _logarithm(sample: NDArray[np.float64]) -> encoders.Logarithm:

@@ -51,8 +51,9 @@ MAX_COUNTED_CATEGORIES = 50_000
 # The categories of all other columns share this much memory, with their names and target sums.
 # Their words and whole numbers get half as much again.
 CATEGORY_BUDGET_BYTES = 32_000_000
-# More categories than this do not fit in a byte.
-MANY_CATEGORIES = 255
+# A numeric column with at most this many distinct values is also one-hot encoded, since its effect
+# is rarely linear. Whole numbers with more values are tested for being ids.
+FEW_NUMBERS = 10
 _NO_ROWS = ColumnStatistics()
 _NO_CATEGORIES = CategoryCounts()
 

@@ -47,7 +47,7 @@ from dask_dml._tables.encoding.folds import AtRandom, Folds
 from dask_dml._tables.encoding.frame_reader import FrameReader
 from dask_dml._tables.encoding.number_summary import NumberSummary
 from dask_dml._tables.encoding.summaries import (
-    MANY_CATEGORIES,
+    FEW_NUMBERS,
     Calendar,
     NonNumericSummary,
     SampledCells,
@@ -402,7 +402,7 @@ def _summarize_batch(batch: Sequence[_WaitingPartition], options: SummaryOptions
 def _may_be_ids(values: Array, summary: NumberSummary) -> NDArray[np.bool_]:
     """Tell which columns have only whole numbers, apart from flags and other small codes."""
     largest = np.maximum(summary.statistics.maximum, -summary.statistics.minimum)
-    is_candidate: NDArray[np.bool_] = largest > MANY_CATEGORIES
+    is_candidate: NDArray[np.bool_] = largest >= FEW_NUMBERS
     large = values[is_candidate]
     is_candidate[is_candidate] = ~np.any(np.floor(large) < large, axis=1)
     return is_candidate

@@ -287,6 +287,11 @@ def _choose_time_type(summary: TextSummary, marks: frozenset[str]) -> ColumnType
             f"day and month may be either way round, as in {example!r}: pass the column to "
             "dask.dataframe.to_datetime with format='%d/%m/%Y' or '%m/%d/%Y'"
         )
+    if "%y" in time_format:
+        return _StaysText(
+            "its years have two digits, whose century would be a guess: pass the column to "
+            "dask.dataframe.to_datetime, or as it is to TableVectorizer"
+        )
     return ColumnType("datetime64[us]", marks, time=time_format, is_plain=time_format == ISO)
 
 
