@@ -41,6 +41,7 @@ from ._storage.models.persistence import save as save
 from ._storage.parties.federated_dataset import JoinedRows as JoinedRows
 from ._storage.parties.federated_dataset import OwnedDataset as OwnedDataset
 from ._storage.zarr.dataset import Dataset as Dataset
+from ._tabular_pipeline import tabular_pipeline as tabular_pipeline
 from ._utils.version import __version__ as __version__
 from .inspection._drift import compare as compare
 from .inspection._profile import profile as profile

@@ -82,8 +82,8 @@ def parameter_options(command: Command) -> Command:
 @click.option(
     "--estimator",
     metavar="NAME",
-    default="logistic-regression",
-    help="Estimator class from this package, such as Ridge or HistGradientBoostingClassifier.",
+    help="classifier or regressor for the boosted trees of tabular_pipeline, or a class from this "
+    "package, such as LogisticRegression or Ridge. By default, the target decides.",
 )
 @columns_option("--drop", "Column of the input files to exclude.")
 @columns_option("--categorical", "Column of the input files whose numbers are categories or ids.")
@@ -129,7 +129,7 @@ def parameter_options(command: Command) -> Command:
     type=_POSITIVE,
     help="Tolerance for the relative gap, (objective - optimum) / objective. By default 1e-8.",
 )
-@click.option("--max-iter", type=click.IntRange(min=1), help="Iteration limit, usually 100.")
+@click.option("--max-iter", type=click.IntRange(min=1), help="Iteration limit.")
 @click.option("--solver", metavar="NAME", help="Solver, such as newton or lbfgs; by default auto.")
 @click.option(
     "--no-intercept",
@@ -141,6 +141,9 @@ def parameter_options(command: Command) -> Command:
 @stores_argument
 def fit_command(**options: Any) -> None:
     """Fit a model on a dataset or on files, and save it.
+
+    The default model is boosted trees: a classifier if the target is text or has up to ten whole
+    numbers, and otherwise a regressor. It is linear for parties, or with an option such as --C.
 
     Several stores are treated as parties that hold different columns of the same rows, and are
     joined by id. CSV and Parquet files may have columns of any type. The columns are converted to

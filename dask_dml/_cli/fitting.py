@@ -8,13 +8,13 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from itertools import product
-from typing import Any
+from typing import Any, Final
 
 import click
 import dask
 import numpy as np
 from sklearn.base import BaseEstimator, is_classifier
-from sklearn.pipeline import make_pipeline
+from sklearn.pipeline import Pipeline, make_pipeline
 
 from dask_dml import ensemble, linear_model
 from dask_dml._cli.common import (
@@ -34,11 +34,12 @@ from dask_dml._partitions.collections.compute import compute
 from dask_dml._partitions.values.targets import count_numbers
 from dask_dml._runtime.runtime import default_runtime
 from dask_dml._storage.models.persistence import save
-from dask_dml._storage.parties.federated_dataset import require_target
+from dask_dml._storage.parties.federated_dataset import OwnedDataset, require_target
 from dask_dml._storage.zarr.archive import check_model_free
-from dask_dml._storage.zarr.dataset import count_target_numbers
+from dask_dml._storage.zarr.dataset import Dataset, count_target_numbers
 from dask_dml._tables.encoding.select_encoder import KINDS
 from dask_dml._tables.readers.read_frame import are_table_files
+from dask_dml._tabular_pipeline import tabular_pipeline
 from dask_dml._utils.config import shows_progress_bars
 from dask_dml._utils.objects import without_none
 from dask_dml._utils.paths import without_secrets
@@ -51,12 +52,25 @@ from dask_dml.preprocessing import TableVectorizer
 
 # `--estimator` looks for supervised estimators in these packages.
 _PACKAGES = (linear_model, ensemble)
-# A classifier rejects a numeric target with more distinct values than this. For speed, the values
-# are counted only in a sample of a dataset, or in the first partition if the input is files.
+_TASKS: Final = ("classifier", "regressor")
+# Up to this many whole numbers are classes by default, and a classifier rejects more than the most.
+_FEW_CLASSES = 10
 _MAX_CLASSES = 100
+# Trees have parameters of these names too, but with another meaning.
+_LINEAR_OPTIONS = {"tol", "quantile", "power", "splines", "interactions"}
+_NOT_SETTABLE = {"runtime", "callbacks", "checkpoint"}
 
 # Without a progress bar, at most one round is printed in this many seconds.
 _LINE_INTERVAL_S = 10.0
+
+
+def _make_pipeline(name: str) -> Pipeline:
+    """Return a vectorizer and the estimator that has this name."""
+    for task in _TASKS:
+        if name == task:
+            return tabular_pipeline(task)
+    predictor = _get_estimator_class(name)()
+    return make_pipeline(TableVectorizer(for_trees=isinstance(predictor, TreeEstimator)), predictor)
 
 
 def _get_estimator_class(name: str) -> type[BaseEstimator]:
@@ -65,7 +79,7 @@ def _get_estimator_class(name: str) -> type[BaseEstimator]:
     def normalize(spelling: str) -> str:
         return spelling.lower().replace("-", "").replace("regression", "regressor")
 
-    class_names = []
+    class_names: list[str] = [*_TASKS]
     for package in _PACKAGES:
         for public_name in package.__all__:
             is_estimator = hasattr(getattr(package, public_name), "fit")
@@ -78,21 +92,40 @@ def _get_estimator_class(name: str) -> type[BaseEstimator]:
     raise click.UsageError(f"--estimator {name}: unknown name; use one of {', '.join(class_names)}")
 
 
-def _read_settings(
-    estimator_class: type[BaseEstimator], settings: Sequence[str]
-) -> dict[str, object]:
-    """Parse the NAME=VALUE strings of `--set`, and validate the parameter names."""
-    parsed = {}
-    known = estimator_class().get_params().keys() - {"runtime", "callbacks", "checkpoint"}
+def _list_candidates(
+    estimator: str | None, options: dict[str, Any], settings: Sequence[str], is_linear: bool
+) -> dict[str, Pipeline]:
+    """Return the models that take all options, by name and in the order of preference."""
+    defaults = [*(() if is_linear else _TASKS), "logistic-regression", "ridge"]
+    names = defaults if estimator is None else [estimator]
+    candidates = {name: _make_pipeline(name) for name in names}
+    for option, value in options.items():
+        error = f"{_get_flag(option)} is not an option of {next(iter(candidates))}"
+        candidates = _set_parameter(candidates, option, value, error)
     for setting in settings:
-        name, equals, text = setting.partition("=")
-        if not equals or name not in known:
-            raise click.UsageError(
-                f"--set {setting}: use NAME=VALUE with a parameter of {estimator_class.__name__}, "
-                f"which has {', '.join(sorted(known))}"
-            )
-        parsed[name] = _parse_value(text)
-    return parsed
+        parameter, equals, text = setting.partition("=")
+        preferred = next(iter(candidates.values()))[-1]
+        known = preferred.get_params().keys() - _NOT_SETTABLE
+        error = (
+            f"--set {setting}: use NAME=VALUE with a parameter of {type(preferred).__name__}, "
+            f"which has {', '.join(sorted(known))}"
+        )
+        if not equals or parameter in _NOT_SETTABLE:
+            raise click.UsageError(error)
+        candidates = _set_parameter(candidates, parameter, _parse_value(text), error)
+    return candidates
+
+
+def _set_parameter(
+    candidates: Mapping[str, Pipeline], parameter: str, value: object, error: str
+) -> dict[str, Pipeline]:
+    """Return the models that have a parameter, with it set. If none has, raise ``error``."""
+    kept = {name: each for name, each in candidates.items() if parameter in each[-1].get_params()}
+    if not kept:
+        raise click.UsageError(error)
+    for pipeline in kept.values():
+        pipeline[-1].set_params(**{parameter: value})
+    return kept
 
 
 def _read_encodings(entries: Sequence[str]) -> dict[str, str]:
@@ -123,7 +156,7 @@ def fit_and_save(
     model: str | None,
     detach: bool,
     name: str | None,
-    estimator: str,
+    estimator: str | None,
     settings: tuple[str, ...],
     target: str | None,
     drop: tuple[str, ...],
@@ -145,12 +178,13 @@ def fit_and_save(
             f"--solver {parameters['solver']}: use one of {', '.join(OWN_SOLVERS)}"
         )
     estimator_options = without_none(parameters)
-    estimator_class = _get_estimator_class(estimator)
-    if unknown := estimator_options.keys() - estimator_class().get_params().keys():
-        raise click.UsageError(f"{_get_flag(min(unknown))} is not an option of {estimator}")
+    has_parties = bool(get_option("owner")) or (len(stores) > 1 and not are_table_files(stores))
+    is_linear = has_parties or bool(_LINEAR_OPTIONS & {*estimator_options, *vectorizer_options})
+    candidates = _list_candidates(estimator, estimator_options, settings, is_linear)
     of_columns = {"categorical": categorical, "encode": encode, "sample_weight": sample_weight}
     given = [*vectorizer_options, *filter(of_columns.get, of_columns)]
-    _check_vectorizer_options(given, estimator_class, stores)
+    for candidate in candidates.values():
+        _check_vectorizer_options(given, candidate[-1], stores)
     encodings = _read_encodings(encode)
     fold_by = vectorizer_options.get("fold_by")
     _check_roles(removed={"--target": [target]}, needed={"--fold-by": [fold_by]})
@@ -166,10 +200,8 @@ def fit_and_save(
         # The folds need this column, so it is left to the vectorizer to drop it.
         drop = tuple(column for column in drop if column != fold_by)
         encodings[fold_by] = "drop"
-    estimator_options |= _read_settings(estimator_class, settings)
     if not detach:
         check_model_free(model, overwrite)
-    predictor = estimator_class(**estimator_options, callbacks=[_RoundLines()])
 
     client = use_cluster()
     # A job may wait for its first worker for hours, and this command must not wait with it.
@@ -178,18 +210,29 @@ def fit_and_save(
         print_status("the cluster has no worker yet, so this process checks the input")
     with dask.config.set({"scheduler": "threads"} if reads_locally else {}):
         X, y = open_inputs(stores, target, drop, missing)
-        if is_classifier(predictor):
-            _check_classes(X, y)
+        chosen = _choose_by_target(candidates, X, y)
+    pipeline = candidates[chosen]
+    pipeline[-1].set_params(callbacks=[_RoundLines()])
+    if estimator is None:
+        task = "classes" if is_classifier(pipeline) else "amounts"
+        print_status(
+            f"the target is taken for {task}, so the model is --estimator {chosen}, "
+            f"a {type(pipeline[-1]).__name__}"
+        )
 
-    # A dataset includes its target. It needs a vectorizer only for dates and text, or on request.
-    is_vectorized = y is not None or bool(given or X.unencoded_columns)
-    pipeline = predictor
+    # A dataset includes its target. It needs a vectorizer for dates and text, or on request.
+    is_requested = bool(given) or (chosen in _TASKS and y is None and _is_table(X))
+    is_vectorized = y is not None or is_requested or bool(X.unencoded_columns)
     if is_vectorized:
         table = X.to_frame() if y is None else X
         require_columns(table, "--categorical", categorical)
         require_columns(table, "--encode", list(encodings))
         vectorizer_options["encodings"] = dict.fromkeys(categorical, "category") | encodings or None
-        pipeline = _prepend_vectorizer(predictor, vectorizer_options)
+        if fold_by == "None":
+            vectorizer_options["fold_by"] = None
+        pipeline[0].set_params(**vectorizer_options)
+    else:
+        pipeline = pipeline[-1]
     fit_params = {}
     if sample_weight is not None:
         require_columns(X, "--sample-weight", [sample_weight])
@@ -207,7 +250,7 @@ def fit_and_save(
     pipeline.fit(X, y, **fit_params)
     elapsed_s = stopwatch.seconds
     save(pipeline, model, overwrite=overwrite)
-    summary = summarize_fit(pipeline) | {"estimator": estimator, "seconds": round(elapsed_s, 3)}
+    summary = summarize_fit(pipeline) | {"estimator": chosen, "seconds": round(elapsed_s, 3)}
     if is_vectorized:
         print_status("\n".join(describe_encodings(pipeline[0])))
         if wants_json():
@@ -225,11 +268,10 @@ def _check_roles(
                 raise click.UsageError(f"{first} and {second} both name {column!r}: leave one out")
 
 
-def _prepend_vectorizer(predictor: BaseEstimator, options: dict[str, Any]) -> BaseEstimator:
-    if options.get("fold_by") == "None":
-        options = options | {"fold_by": None}
-    vectorizer = TableVectorizer(for_trees=isinstance(predictor, TreeEstimator), **options)
-    return make_pipeline(vectorizer, predictor)
+def _is_table(dataset: Dataset | OwnedDataset) -> bool:
+    """Whether a dataset was ingested from a table, and not written from a matrix or images."""
+    is_dense = isinstance(dataset, Dataset) and dataset.storage != "sparse"
+    return is_dense and dataset.target is not None and len(dataset.sample_shape) == 1
 
 
 def _check_detachable(overwrite: bool) -> None:
@@ -249,7 +291,7 @@ def _check_detachable(overwrite: bool) -> None:
 
 
 def _check_vectorizer_options(
-    names: Sequence[str], estimator_class: type[BaseEstimator], stores: tuple[str, ...]
+    names: Sequence[str], predictor: BaseEstimator, stores: tuple[str, ...]
 ) -> None:
     """Raise a usage error if an option of the vectorizer would have no effect."""
     if "sample_weight" in names and not are_table_files(stores):
@@ -258,7 +300,7 @@ def _check_vectorizer_options(
             "ingest it"
         )
     for name in ("splines", "interactions"):
-        if name in names and issubclass(estimator_class, TreeEstimator):
+        if name in names and isinstance(predictor, TreeEstimator):
             raise click.UsageError(f"--{name} is for linear models, and trees do not need it")
 
 
@@ -321,27 +363,38 @@ class _RoundLines:
         print_status(f"round {event.round}: {', '.join(facts)}, {event.result.seconds:.2f} s")
 
 
-def _check_classes(X: Any, y: Any) -> None:
-    """Raise a usage error if a classifier's target is numeric with too many distinct values.
-
-    ``y`` is None if X is a dataset. A party's target is counted on that party's workers.
-    """
-    if y is not None:
-        name = y.name
-        (first_partition,) = compute(y.partitions[0])
-        n_values = count_numbers(first_partition.dropna())
-    else:
-        require_target(X)
-        name = X.target or "y"
-        dataset = X._target_store
-        if dataset.owner is None:
-            n_values = count_target_numbers(dataset)
-        else:
-            reader = default_runtime().place(X.parties).reader
-            n_values = reader.run(dataset.owner, count_target_numbers, dataset)
+def _choose_by_target(candidates: Mapping[str, Pipeline], X: Any, y: Any) -> str:
+    """Return the name of the first model that suits the target. ``y`` is None for a dataset."""
+    classifiers = [name for name, model in candidates.items() if is_classifier(model)]
+    regressors = [name for name in candidates if name not in classifiers]
+    if not classifiers:
+        return regressors[0]
+    n_values = _count_target_numbers(X, y)
+    if regressors and n_values > _FEW_CLASSES:
+        return regressors[0]
     if n_values > _MAX_CLASSES:
-        raise click.UsageError(
-            f"the target {name!r} is numeric with at least {n_values:,} distinct values, too many "
-            "for classification: use --estimator ridge or another regressor, or convert the values "
-            "to strings if they really are classes"
+        name = X.target or "y" if y is None else y.name
+        values = (
+            "fractions" if math.isinf(n_values) else f"at least {n_values:,.0f} distinct values"
         )
+        raise click.UsageError(
+            f"the target {name!r} is numeric with {values}, and so no classes: use "
+            "--estimator ridge or another regressor, or convert the values to strings if they "
+            "really are classes"
+        )
+    return classifiers[0]
+
+
+def _count_target_numbers(X: Any, y: Any) -> float:
+    """Apply `count_numbers` to a sample of the target. That of a party stays on its workers."""
+    if y is not None:
+        # The rows may be sorted by their target.
+        spread = sorted({0, y.npartitions // 2, y.npartitions - 1})
+        (sample,) = compute(y.partitions[spread])
+        return count_numbers(sample.dropna())
+    require_target(X)
+    dataset = X._target_store
+    if dataset.owner is None:
+        return count_target_numbers(dataset)
+    reader = default_runtime().place(X.parties).reader
+    return float(reader.run(dataset.owner, count_target_numbers, dataset))

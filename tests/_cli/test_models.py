@@ -115,7 +115,8 @@ class TestFit:
         ("options", "answer"),
         [
             (["--estimator", "Trees"], "use one of .*Ridge.*HistGradientBoostingRegressor"),
-            (["--set", "depth=3"], "a parameter of LogisticRegression, which has C, alpha, class"),
+            (["--set", "depth=3"], "a parameter of HistGradientBoostingClassifier, which has cat"),
+            (["--C", "1", "--set", "depth=3"], "of LogisticRegression, which has C, alpha, class"),
             (["--set", "C"], "use NAME=VALUE"),
         ],
     )
@@ -169,7 +170,7 @@ class TestFit:
     @pytest.mark.filterwarnings("default")
     def test_stopping_early_is_a_warning_of_one_line(self, stores, tmp_path):
         arguments = ["fit", stores / "two.zarr", "--model", tmp_path / "m.zarr", "--max-iter", "1"]
-        result = call(*arguments, "--json")
+        result = call(*arguments, "--estimator", "logistic-regression", "--json")
         assert json.loads(result.stdout)["stopped"] != "converged"
         warned = [line for line in result.stderr.splitlines() if line.startswith("Warning:")]
         assert len(warned) == 1
@@ -177,7 +178,8 @@ class TestFit:
 
     def test_data_that_cannot_be_fitted(self, tmp_path):
         dml.write_dataset(tmp_path / "a.zarr", np.eye(3), [1, 1, 1])
-        failed = call("fit", tmp_path / "a.zarr", "--model", tmp_path / "m.zarr", status=1)
+        model = ["--model", tmp_path / "m.zarr", "--estimator", "logistic-regression"]
+        failed = call("fit", tmp_path / "a.zarr", *model, status=1)
         assert_one_line(failed.stderr)
         assert "one class" in failed.stderr
         assert not (tmp_path / "m.zarr").exists()
@@ -369,3 +371,37 @@ class TestEvaluate:
     def test_a_dataset_in_place_of_a_model(self, stores):
         failed = call("evaluate", stores / "two.zarr", stores / "two.zarr", status=1)
         assert_one_line(failed.stderr)
+
+
+@pytest.mark.parametrize(
+    ("target", "options", "expected"),
+    [
+        (["no", "yes"], [], "HistGradientBoostingClassifier"),
+        (range(10), [], "HistGradientBoostingClassifier"),
+        (range(11), [], "HistGradientBoostingRegressor"),
+        ([0.5, 1.5], [], "HistGradientBoostingRegressor"),
+        (range(11), ["--estimator=classifier"], "HistGradientBoostingClassifier"),
+        (range(11), ["--class-weight=balanced"], "HistGradientBoostingClassifier"),
+        (range(2), ["--estimator=regressor"], "HistGradientBoostingRegressor"),
+        (range(11), ["--C=0.5"], "LogisticRegression"),
+        (range(2), ["--set=C=0.5"], "LogisticRegression"),
+        (range(2), ["--splines"], "LogisticRegression"),
+        (range(11), ["--alpha=2"], "Ridge"),
+    ],
+)
+@pytest.mark.slow(quick_cases=4)
+def test_the_target_and_the_options_choose_the_model(target, options, expected, tmp_path):
+    y = np.resize(list(target), 110)
+    pd.DataFrame({"x": pd.factorize(y)[0] + 0.5, "y": y}).to_parquet(tmp_path / "rows.parquet")
+    arguments = ["--target=y", "--max-iter=30", "--model", tmp_path / "m", *options]
+    result = call("fit", tmp_path / "rows.parquet", *arguments)
+    assert type(dml.load_model(tmp_path / "m")[-1]).__name__ == expected
+    assert (expected in result.stderr) == ("--estimator" not in "".join(options))
+
+
+def test_the_default_model_of_a_store_is_the_tabular_pipeline(data, tmp_path):
+    X = data[0]
+    store = dml.ingest(X.assign(late=data[1]), tmp_path / "store", "late")
+    call("fit", tmp_path / "store", "--model", tmp_path / "m")
+    expected = dml.tabular_pipeline("classifier").fit(store).predict_proba(X)
+    np.testing.assert_array_equal(dml.load_model(tmp_path / "m").predict_proba(X), expected)

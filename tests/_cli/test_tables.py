@@ -125,7 +125,7 @@ def test_columns_that_are_not_there_are_bad_usage(files):
     assert "--target" in call("fit", train, *model, status=2).stderr
     failed = call("fit", train, *model, "--target", "return", status=2)
     assert "--target return: there is no such column; the columns are order_id" in failed.stderr
-    failed = call("fit", train, *model, "--target", "amount", status=2)
+    failed = call("fit", train, *model, "--target", "amount", "--estimator", "classifier", status=2)
     assert "use --estimator ridge" in failed.stderr
 
 

@@ -52,7 +52,7 @@ from {library}.{module} import {name}
 X = np.random.default_rng(0).normal(size=(20_000, 10))
 {name}().fit(X, X[:, 0] * X[:, 1] + X[:, 2] > 0).predict(X)
 """
-README_SCRIPT = """
+PIPELINE_SCRIPT = """
 import dask.dataframe as dd
 from dask_dml.linear_model import LogisticRegression
 from dask_dml.model_selection import train_test_split
@@ -62,7 +62,7 @@ train, test = train_test_split(dd.read_parquet("flights"), test_size=0.2, time="
 model = make_pipeline(TableVectorizer(), LogisticRegression())
 model.fit(train.drop(columns="late"), train["late"]).score(test, test["late"])
 """
-README_PEER_SCRIPT = """
+PIPELINE_PEER_SCRIPT = """
 from glob import glob
 import pandas as pd
 from sklearn.compose import make_column_selector, make_column_transformer
@@ -120,7 +120,7 @@ def bench_scripts(scale: float) -> Part:
     local = [
         write_fit_scripts("logistic", target=2.0),
         write_fit_scripts("boosting", target=1.6),
-        Scripts("the README's pipeline", README_SCRIPT, README_PEER_SCRIPT, target=2.1),
+        Scripts("the linear pipeline", PIPELINE_SCRIPT, PIPELINE_PEER_SCRIPT, target=2.1),
     ]
     figures = []
     with temporary_folder() as folder:

@@ -24,7 +24,9 @@ SECTIONS = {
         "trees-predictions", "trees-waiting", "trees-memory",
     ),
     "Random forests": ("forests", "forests-classes"),
-    "Accuracy on real tables": ("trees-defaults", "trees-tables", "tables"),
+    "Accuracy on real tables": (
+        "tables", "tables-large", "trees-defaults", "trees-tables", "tables-linear",
+    ),
     "Clustering": ("kmeans-lloyd", "kmeans-defaults"),
     "Dimensionality reduction": ("pca", "pca-float32", "svd"),
     "Neural networks": ("networks", "networks-cost", "networks-fine-tuning"),

@@ -26,6 +26,7 @@ import costs
 import cubes
 import dashboard
 import dates
+import default_pipeline
 import drift
 import encoding_rules
 import everyday
@@ -101,6 +102,7 @@ def main() -> int:
         cubes,
         reports,
         dates,
+        default_pipeline,
         drift,
         encoding_rules,
         far_client,
@@ -113,11 +115,12 @@ def main() -> int:
     own = {name: bench for module in modules for name, bench in module.BENCHES.items()}
     beside = {name: partial(bench_work, work) for name, work in WORKS.items()}
     beside["codecs"] = bench_codecs
-    beside["tables"] = bench_tables
+    beside["tables-linear"] = bench_tables
     beside["months"] = bench_months
     beside |= everyday.BESIDE | grids.BESIDE | recommenders.BESIDE | private_models.BESIDE
     beside["trees-tables"] = bench_tree_tables
     beside |= parquet.BESIDE | encoding_rules.BESIDE | scaling.BESIDE | hashed_ids.BESIDE
+    beside |= default_pipeline.BESIDE
     names = [*beside, *own]
     if unmatched := set(names) ^ set(NAMES):
         parser.error(

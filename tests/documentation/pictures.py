@@ -27,7 +27,7 @@ IMAGES = ROOT / "docs" / "images"
 KEEP_TITLE_AND_EFFECTS = """() => {
   const sections = [...document.querySelectorAll("section")];
   const effects = sections.find((each) => each.textContent.startsWith("Effects of the features"));
-  [...effects.querySelector(".small").children].slice(4).forEach((each) => each.remove());
+  [...effects.querySelector(".small").children].slice(2).forEach((each) => each.remove());
   document.querySelector("main").replaceChildren(sections[0], effects);
 }"""
 

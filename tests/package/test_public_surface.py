@@ -42,6 +42,7 @@ PUBLIC = {
     "save",
     "submit",
     "supervise",
+    "tabular_pipeline",
     "write_dataset",
     "write_report",
 }

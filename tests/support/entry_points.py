@@ -185,6 +185,13 @@ def fit_pipeline(source):
     return model.fit(source.frame[columns], source.frame["label"]).predict_proba(TABLE[columns])
 
 
+@entry("tabular_pipeline")
+def fit_default_pipeline(source):
+    columns = [*FEATURES, "shop"]
+    model = dml.tabular_pipeline("regressor").set_params(histgradientboostingregressor__max_iter=2)
+    return model.fit(source.frame[columns], source.frame["amount"]).predict(TABLE[columns])
+
+
 @entry("linear_model.Ridge of small data")
 def fit_small(source):
     with dask.config.set({"dml.small-bytes": "8 MB"}):
