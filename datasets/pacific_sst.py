@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
-
-import xarray as xr
+from typing import TYPE_CHECKING
 
 from ._source import package_folder
+
+if TYPE_CHECKING:
+    import xarray as xr
 
 __all__ = ["load", "write"]
 
@@ -25,6 +27,8 @@ def load() -> xr.DataArray:
     {'time': 50, 'latitude': 18, 'longitude': 30}
     """
     path = package_folder("eofs") / "examples/example_data/sst_ndjfm_anom.nc"
+    import xarray as xr  # It is optional, and is installed together with `eofs`.
+
     return xr.load_dataset(path, engine="scipy")["sst"].drop_encoding()
 
 
