@@ -282,7 +282,7 @@ def test_fit_takes_encodings_and_weights(tmp_path, orders):
         "drop",
         None,
     ]
-    assert "shop: weighted target mean" in dml.load_model(tmp_path / "model")[-1].feature_names_in_
+    assert "shop.weighted_target_mean" in dml.load_model(tmp_path / "model")[-1].feature_names_in_
 
 
 @pytest.mark.slow
