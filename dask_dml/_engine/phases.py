@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, Protocol, TypeVar
 
+from numpy.typing import NDArray
+
 from dask_dml._engine.sums import Payload, Summable
 from dask_dml._numerics.matrix.operations import BlockMatrix
-from dask_dml._utils.typing import Array
 
 S_co = TypeVar("S_co", bound=Summable, covariant=True)
 
@@ -20,7 +21,7 @@ class TargetResult(NamedTuple):
     """
 
     sums: Any
-    row_values: Array | None
+    row_values: NDArray[Any] | None
 
 
 class Phase(Payload):
@@ -56,7 +57,7 @@ class Phases(Protocol[S_co]):
     @property
     def has_scores(self) -> bool: ...
 
-    def scores_phase(self, column_block: int) -> Callable[[BlockMatrix], Array]:
+    def scores_phase(self, column_block: int) -> Callable[[BlockMatrix], NDArray[Any]]:
         """Return a function that computes a column block's part of the raw predictions, (n, K)."""
 
     def target_phase(self) -> Callable[..., TargetResult]:

@@ -241,6 +241,7 @@ class _Container(Generic[Values_co]):
     origin: BaseDataset | None = None  # also the dataset that a transformer has computed them from
     parties: Parties | None = None  # on whose workers the values must stay
     pinned_rows: JoinedRows | None = None  # the dataset, if these parties hold different rows
+    pinned_columns: OwnedDataset | None = None  # the dataset, if they hold different columns
 
     def __init__(self, values: Values_co) -> None:
         self.values = values
@@ -698,6 +699,10 @@ class PartyRows(Stored[JoinedRows]):
 class PartyColumns(Stored[OwnedDataset]):
     """The stores of parties that hold different columns."""
 
+    def __init__(self, values: OwnedDataset) -> None:
+        super().__init__(values)
+        self.pinned_columns = None if self.parties is None else values
+
     def record_ownership(self, run_id: str) -> Ownership:
         first, *others = self.values.regions
         columns = {owner.name: owner.columns for owner in first}
@@ -715,7 +720,8 @@ class PartyColumns(Stored[OwnedDataset]):
             if parties is not None and function.place is not None:
                 raise IncompatibleError(
                     f"{type(function.estimator).__name__} needs all columns of a row, and those "
-                    f"of {dataset.url} may not be brought together: use a linear model"
+                    f"of {dataset.url} may not be brought together: only linear models and "
+                    "trees predict from them"
                 )
             return super().map(function)
         terms = column_sum.split([part.shape[1] for part in dataset.parts])

@@ -73,6 +73,8 @@ def match_dataset(model: BaseEstimator, X: object) -> object:
     if getattr(step, "_takes_raw_tables", False):
         return read_stored_table(dataset)
     fitted = get_raw_columns(model) or get_raw_columns(step)
+    if (ownership := getattr(step, "_ownership", None)) is not None:
+        ownership.check_presence(dataset, len(fitted.names) if fitted else step.n_features_in_)
     if dataset._table.arrays and fitted and set(fitted.names) <= set(dataset._raw_columns.names):
         X = dataset = dataset.select(fitted.names)  # As in raw rows, other columns do not matter.
     dataset._require_encoded()

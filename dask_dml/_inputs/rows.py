@@ -48,6 +48,7 @@ from dask_dml._partitions.values.targets import TargetKind, advise_on_text, chec
 from dask_dml._storage.parties.federated_dataset import (
     JoinedDataset,
     JoinedRows,
+    OwnedDataset,
     require_target,
 )
 from dask_dml.errors import DataError
@@ -183,6 +184,11 @@ class Rows:
     def pinned_rows(self) -> JoinedRows | None:
         """X if parties hold different rows of it, which must stay with them, and otherwise None."""
         return self.container.pinned_rows
+
+    @property
+    def pinned_columns(self) -> OwnedDataset | None:
+        """Like `pinned_rows`, if the parties hold different columns."""
+        return self.container.pinned_columns
 
     @property
     def has_party_rows(self) -> bool:

@@ -256,6 +256,7 @@ def add_losses(
 
 # trees/partition.cpp
 
+SPLIT_COLUMN: int
 IN_BAG: int
 OUT_OF_BAG: int
 

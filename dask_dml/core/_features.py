@@ -97,6 +97,9 @@ class FeatureSchema:
     def _check_dataset(self, dataset: BaseDataset) -> None:
         """Check that a dataset has the same features, in the same order and at the same parties."""
         self.check_width(dataset.n_columns)
+        ownership = self._estimator._ownership
+        if ownership is not None:
+            ownership.check_columns(dataset)
         # A model that was fitted without names accepts any.
         expected_names = () if self.names is None else self.names
         for j, (expected, actual) in enumerate(
@@ -107,6 +110,3 @@ class FeatureSchema:
                     f"column {j} of {dataset.url} is {actual!r}, and that of the fit was "
                     f"{expected!r}: give {self._estimator_name} the columns of its fit, in order"
                 )
-        ownership = self._estimator._ownership
-        if ownership is not None:
-            ownership.check_columns(dataset)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import fields, replace
 from functools import partial
@@ -18,12 +18,13 @@ from sklearn.utils.validation import check_is_fitted
 from dask_dml._compat.sklearn import check_monotonic_cst
 from dask_dml._distributed.first_read import Inspect, LoadedSource
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
+from dask_dml._engine.executor import Executor
 from dask_dml._engine.query import Block
 from dask_dml._inputs.coordinates import check_coordinates
 from dask_dml._inputs.raw_input import read_like_training, remember_raw_columns
 from dask_dml._inputs.rows import Rows, open_rows
 from dask_dml._numerics.loss.losses import LinkFunction, Loss
-from dask_dml._numerics.matrix.operations import BlockMatrix, as_dense
+from dask_dml._numerics.matrix.operations import BlockMatrix, as_dense, is_csr
 from dask_dml._partitions.blocks.block_source import ArraySource, Source, keep_loaded
 from dask_dml._partitions.blocks.parties.access import MIN_GROUP_ROWS
 from dask_dml._partitions.collections.base_dataset import BaseDataset
@@ -40,8 +41,10 @@ from dask_dml._partitions.collections.dask_frames import (
     map_paired_partitions,
 )
 from dask_dml._partitions.values.targets import check_offset
-from dask_dml._runtime.party_sums import PartySums
+from dask_dml._runtime.party_sums import PartySums, open_party_sums
+from dask_dml._runtime.runtime import Arrange, ColumnRequest
 from dask_dml._runtime.supervision import supervised
+from dask_dml._storage.parties.federated_dataset import OwnedDataset
 from dask_dml._tables.encoding.category_codes import (
     FrameCategories,
     UnknownCategories,
@@ -71,9 +74,13 @@ from dask_dml.ensemble._binning import (
     SampleRows,
     bin_source,
     count_binning_sample,
+    count_sample_rows,
     is_small_enough_to_fetch,
 )
 from dask_dml.ensemble._grower import TreeParameters
+from dask_dml.ensemble._party_bins import count_thresholds
+from dask_dml.ensemble._party_slices import TreeSlicing
+from dask_dml.ensemble._party_trees import BoostingAtParties, PartyBinners, predict_at_parties
 from dask_dml.ensemble._predictor import Ensemble, Trees
 from dask_dml.ensemble._shap import (
     compute_expected_value,
@@ -164,6 +171,8 @@ class TreeEstimator(RunParameters, Estimator):
     _max_iter_name: ClassVar[str] = "max_iter"
     _equal_width_fraction: ClassVar[float] = 0.0  # see `Binner.learn`
     _has_offset = False  # whether the model was fitted with an offset
+    _party_features: Sequence[NDArray[np.intp]] = ()  # by party of `_ownership`
+    _slicing = TreeSlicing
 
     def _get_loss(self) -> Loss:
         """Return the loss to minimize. In a classifier, `classes_` is set before this is called."""
@@ -177,7 +186,7 @@ class TreeEstimator(RunParameters, Estimator):
     @property
     def feature_importances_(self) -> Array:
         """Each feature's fraction of the total gain of all splits, shape (p,)."""
-        check_is_fitted(self)
+        self._check_whole("tell importances")
         return compute_feature_importances(self._ensemble)
 
     @property
@@ -212,7 +221,7 @@ class TreeEstimator(RunParameters, Estimator):
                                       feature_names=list(X.columns))
             shap.plots.beeswarm(values)
         """
-        check_is_fitted(self)
+        self._check_whole("explain predictions")
         n_outputs = len(self._ensemble.baseline)
         shape = (self.n_features_in_,) if n_outputs == 1 else (self.n_features_in_, n_outputs)
         return self._map_rows(partial(_explain, self._ensemble, shape), X, np.float64, shape)
@@ -223,6 +232,8 @@ class TreeEstimator(RunParameters, Estimator):
         for name, values in trees.items():
             if values.dtype == np.int64:  # Most values are small, so a narrower dtype saves space.
                 trees[name] = values.astype(np.min_scalar_type(int(values.max(initial=0))))
+        if self._party_features:
+            state["party_features"] = list(self._party_features)
         return state | {
             "baseline": self._ensemble.baseline,
             "bins": get_fields(self._ensemble.binner),
@@ -234,6 +245,9 @@ class TreeEstimator(RunParameters, Estimator):
 
     def _restore(self, state: dict[str, Any]) -> None:
         super()._restore(state)
+        if self._slice_owner is not None:
+            return
+        self._party_features = state.get("party_features", [])
         # `_state` has narrowed the dtypes. An empty `Trees` has the ones that the kernels need.
         trees = {
             name: state["trees"][name].astype(empty.dtype)
@@ -260,14 +274,11 @@ class TreeEstimator(RunParameters, Estimator):
 
         ``inputs`` are further arguments of `fit`, which a checkpoint has to match.
         """
-        if not rows.has_party_rows and rows.is_pinned:
-            raise IncompatibleError(
-                f"{type(self).__name__} needs all columns of a row, but the data of "
-                f"{rows.parties} may not be pooled: use a linear model"
-            )
         if rows.offset is not None:
             rows.require_poolable("offset")
         rows.disclose_bins(type(self).__name__)
+        if rows.pinned_columns is not None:
+            rows.pinned_columns._disclose_splits(type(self).__name__)
         if rows.origin is None:  # The categories of a dataset reach the trees whole.
             check_features_for_trees(rows.names or ())
         with self._track_call() as call, ExitStack() as resources:
@@ -288,14 +299,15 @@ class TreeEstimator(RunParameters, Estimator):
                 return resources.enter_context(loading)
 
             encoded, categories = self._load_encoded(rows.X, table_meta, previous, load)
-            new_binner, n_outputs = self._learn_bins(keep_loaded(encoded), seed)
+            new_binner, n_outputs = self._learn_bins(rows, keep_loaded(encoded), seed)
             if previous is None:
                 initial = self._start_ensemble(rows, table_meta, new_binner)
             else:  # A warm start keeps its old bins and categories.
                 self._warn_of_new_values(previous.binner, new_binner, categories)
                 initial = previous
             self._has_offset = rows.offset is not None
-            binned = bin_source(encoded, initial.binner, n_outputs)
+            self._record_owners(rows, call.history.run_id)
+            binned, adapt = bin_rows(rows, encoded, initial.binner, n_outputs)
 
             inputs["the binning of X"] = get_fields(initial.binner)  # Blocks hold only the bins.
 
@@ -309,13 +321,15 @@ class TreeEstimator(RunParameters, Estimator):
             with (
                 self._open_run(
                     schema_rows,
+                    ColumnRequest(Arrange.AS_STORED),
                     source=binned,
                     may_fetch=partial(is_small_enough_to_fetch, n_outputs),
                     cache=cache,
                     inputs=inputs,
-                ) as run,
+                ) as opened,
                 closing(HelperThreads()) as helpers,
             ):
+                run = replace(opened, executor=adapt(opened.executor))
                 summary = run.summarize(BinnedSummaryQuery(self._target_kind, binned.feature_names))
                 setup = TrainingSetup(
                     summary=summary.total,
@@ -338,6 +352,13 @@ class TreeEstimator(RunParameters, Estimator):
         self._ensemble = replace(initial, trees=state.trees, baseline=state.baseline)
         self._fitted_link = self._link
         return TrainedEnsemble(solver, state, binned)
+
+    def _record_owners(self, rows: Rows, run_id: str) -> None:
+        """Remember which party holds which features, if these have stayed with their parties."""
+        dataset = rows.pinned_columns
+        self._ownership = None if dataset is None else rows.container.record_ownership(run_id)
+        self._slice_owner = None
+        self._party_features = [] if dataset is None else dataset._locate_parts()
 
     def _check_columns(self, rows: Rows, table: object, previous: Ensemble | None) -> None:
         """Find the categorical features, or in a warm start check that they are the same."""
@@ -411,7 +432,7 @@ class TreeEstimator(RunParameters, Estimator):
             )
         return self._ensemble
 
-    def _learn_bins(self, source: Source, seed: int) -> tuple[Binner, int]:
+    def _learn_bins(self, rows: Rows, source: Source, seed: int) -> tuple[Binner, int]:
         """Learn the bin thresholds and the number of outputs, in one pass over the data."""
         is_category = self.is_categorical_
         categorical_columns = (
@@ -424,6 +445,9 @@ class TreeEstimator(RunParameters, Estimator):
             seed=seed,
             target_kind=self._target_kind,
         )
+        if rows.pinned_columns is not None:
+            # The outputs only limit the length of blocks, and those of parties are never cut.
+            return self._learn_bins_at_parties(rows.pinned_columns, source, query), 1
         sample: BinningSample
         if isinstance(source, ArraySource):  # Data in memory is sampled as a single block.
             sample = query(Block(0, source.X, source.y, source.sample_weight))
@@ -444,6 +468,22 @@ class TreeEstimator(RunParameters, Estimator):
         )
         return binner, sample.n_outputs
 
+    def _learn_bins_at_parties(
+        self, dataset: OwnedDataset, source: Source, sample: SampleRows
+    ) -> Binner:
+        names = source.feature_names
+        is_sparse = any(is_csr(part._meta) for part in dataset.parts)
+        with open_party_sums(source, self) as sums:
+            thresholds = count_thresholds(
+                sums.executor,
+                party_columns=dataset._locate_parts(),
+                sample=replace(sample, row_chunks=source.row_chunks),
+                max_rows=count_sample_rows(len(names), is_sparse),
+                max_bins=self.max_bins,
+                min_samples_leaf=self._count_leaf_rows(source),
+            )
+        return Binner.from_thresholds(thresholds, sample.categories, names)
+
     def _count_max_leaves(self, n_rows: int) -> float:
         """Return `max_leaf_nodes` as a number."""
         return math.inf if self.max_leaf_nodes is None else self.max_leaf_nodes
@@ -455,7 +495,9 @@ class TreeEstimator(RunParameters, Estimator):
     def _count_leaf_rows(self, source: Source) -> int:
         """Return the fewest rows of a leaf. Its value must not show a party's row to the others."""
         n_requested = self._count_min_samples_leaf(sum(source.row_chunks))
-        return max(n_requested, MIN_GROUP_ROWS) if source.columns.is_owned else n_requested
+        columns = source.columns
+        has_foreign_rows = columns.has_owned_rows or len(set(columns.target_parties)) > 1
+        return max(n_requested, MIN_GROUP_ROWS) if has_foreign_rows else n_requested
 
     def __sklearn_is_fitted__(self) -> bool:
         return "n_features_in_" in vars(self)
@@ -476,10 +518,11 @@ class TreeEstimator(RunParameters, Estimator):
         """Open the input of a fitted model, and replace its categories with their codes."""
         if isinstance(X, Rows):
             return X  # The input has already been opened.
-        if not self.__sklearn_is_fitted__():  # `check_is_fitted` is slow for a single row.
-            check_is_fitted(self)
+        self._check_whole("predict alone")
         check_coordinates(self, X)
         X = read_like_training(self, X, FrameEncoder)
+        if isinstance(X, OwnedDataset) and X.parties is not None:
+            X = X._with_codes()
         # A short DataFrame of floats and categoricals takes a shortcut. Other input gives None.
         encoded = self._categories.encode_few_rows(X)
         if encoded is not None:
@@ -534,7 +577,7 @@ class TreeEstimator(RunParameters, Estimator):
             The most probable class for a classifier. For a regressor, the expected value, median or
             quantile, depending on the loss. A dask DataFrame gives a dask Series aligned with it.
         """
-        check_is_fitted(self)
+        self._check_whole("predict alone")
         return as_predictions(self._map_raw_predictions(X, self._prediction()), self)
 
     def _prediction(self) -> OutputTransform:
@@ -589,10 +632,15 @@ class TreeEstimator(RunParameters, Estimator):
         self._check_offset(offset, "predict")
         function, dtype, row_shape = output
         predict = partial(_apply, function, self._ensemble)
-        if offset is None:
-            return self._map_rows(predict, X, dtype, row_shape)
-
         rows = self._open_rows(X)
+        if offset is None and (dataset := rows.pinned_columns) is not None:
+            assert dataset.parties is not None
+            return predict_at_parties(
+                self._ensemble, dataset, self._place(dataset.parties), *output
+            )
+        if offset is None:
+            return self._map_rows(predict, rows, dtype, row_shape)
+
         offset = unwrap_array(offset, "offset")
         features = rows.features(self)
         self._feature_schema.check_width(features.shape[1])
@@ -630,7 +678,7 @@ class TreeClassifier(ClassifierMixin, WeightedClasses, TreeEstimator):
 
     def predict_proba(self, X: Any) -> Any:
         """Predict class probabilities, shape (n, K)."""
-        check_is_fitted(self)
+        self._check_whole("predict alone")
         return self._map_raw_predictions(X, self._probabilities())
 
     def _probabilities(self) -> OutputTransform:
@@ -672,6 +720,16 @@ class TreeRegressor(RegressorMixin, TreeEstimator):
         root_mean_square = math.sqrt(summary.target_moments.sum_of_squares() / summary.weight)
         if root_mean_square > _MAX_TARGET:
             raise DataError(f"y has values above {_MAX_TARGET:.2g}: rescale the target")
+
+
+def bin_rows(
+    rows: Rows, source: Source, binner: Binner, n_outputs: int
+) -> tuple[Source, Callable[[Executor], Executor]]:
+    """Bin the source of ``rows``. Also return a function that adapts an executor of the result."""
+    if rows.pinned_columns is None:
+        return bin_source(source, binner, n_outputs), lambda executor: executor
+    binners = PartyBinners(binner, rows.pinned_columns)
+    return binners.bin(source), partial(BoostingAtParties, binners=binners)
 
 
 def _apply(

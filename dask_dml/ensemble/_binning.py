@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, fields, replace
 from functools import cached_property, partial
@@ -50,6 +50,8 @@ from dask_dml._utils.serialization import check_arrays, require
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError
 
+_Mask = NDArray[np.bool_]
+
 # Bin thresholds are computed from a subsample of at most this many rows and this many bytes.
 _SAMPLE_ROWS = 200_000
 _SAMPLE_BYTES = 256_000_000
@@ -59,6 +61,8 @@ _THREADED_ROWS = 10_000
 _NEW_BINS_FRACTION = 0.2
 _MAX_CATEGORIES = 65_535
 _WORD_BITS = 64
+# More than the rounding error of a sum of fractions of bins, and less than the fraction of a row.
+_BIN_ROUNDING = 1e-7
 # If a feature is zero in this fraction of the samples, each of its other bins gets at least this
 # many samples. Otherwise, most bins of a vocabulary would hold a single document.
 _SPARSE_FRACTION = 0.9
@@ -129,22 +133,23 @@ class SampleRows(Query[BinningSample]):
     returns_missing_values = True
 
     def __call__(self, block: Block) -> BinningSample:
-        X = _check_sparse(block.X)
-        weight = block.sample_weight
+        X = check_sparse(block.X)
         n_rows, n_columns = block.X.shape
-        max_rows = min(_SAMPLE_ROWS, _SAMPLE_BYTES // (8 * n_columns))
-        if is_csr(X):
-            max_rows = max(max_rows, _MIN_SPARSE_SAMPLE_ROWS)
-        first_row = sum(self.row_chunks[: block.number])
-        n_total_rows = sum(self.row_chunks)
-        is_drawn = is_sampled(first_row, n_rows, max_rows / n_total_rows, self.seed)
-        # Weights of the wrong shape are ignored here; the data summary reports them later.
-        has_weight = weight > 0 if np.shape(weight) == (n_rows,) else np.ones(n_rows, np.bool_)
+        has_weight, is_drawn = self.draw(block, n_rows, count_sample_rows(n_columns, is_csr(X)))
         # Categories are collected from all rows, since the subsample may miss rare ones.
         seen_values = tuple(np.unique(as_floats(X[:, [c]])[has_weight]) for c in self.categories)
-        drawn_rows = _as_sample(take_rows(X, np.flatnonzero(is_drawn & has_weight)))
+        drawn_rows = _as_sample(take_rows(X, np.flatnonzero(is_drawn)))
         n_weighted = int(np.count_nonzero(has_weight))
         return BinningSample(drawn_rows, seen_values, n_weighted, self._list_classes(block))
+
+    def draw(self, block: Block, n_rows: int, max_rows: int) -> tuple[_Mask, _Mask]:
+        """Return which of a block's rows have a weight, and which of those are drawn."""
+        weight = block.sample_weight
+        first_row = sum(self.row_chunks[: block.number])
+        is_drawn = is_sampled(first_row, n_rows, max_rows / sum(self.row_chunks), self.seed)
+        # Weights of the wrong shape are ignored here; the data summary reports them later.
+        has_weight = weight > 0 if np.shape(weight) == (n_rows,) else np.ones(n_rows, np.bool_)
+        return has_weight, is_drawn & has_weight
 
     def _list_classes(self, block: Block) -> NDArray[np.generic]:
         if self.target_kind is not TargetKind.CLASSES:
@@ -159,6 +164,17 @@ class SampleRows(Query[BinningSample]):
     @property
     def what(self) -> str:
         return "rows sampled for bin thresholds"
+
+
+def count_sample_rows(n_columns: int, is_sparse: bool) -> int:
+    """Return about how many rows are drawn from a long table."""
+    n_rows = min(_SAMPLE_ROWS, _SAMPLE_BYTES // (8 * n_columns))
+    return max(n_rows, _MIN_SPARSE_SAMPLE_ROWS) if is_sparse else n_rows
+
+
+def scale_to_sample(min_samples_leaf: int, n_drawn: int, n_rows: int) -> int:
+    """Return the number of drawn rows that stands for `min_samples_leaf` of all ``n_rows``."""
+    return max(min_samples_leaf * n_drawn // max(n_rows, 1), 1)
 
 
 def count_binning_sample(sums: PartySums, query: SampleRows) -> BinningSample:
@@ -179,7 +195,7 @@ def _leave_out_rows(block: Block) -> BinningSample:
     return replace(sample, rows=np.empty((0, sample.rows.shape[1])))
 
 
-def _check_sparse(X: BlockMatrix) -> Any:
+def check_sparse(X: BlockMatrix) -> Any:
     """Return a sparse block in canonical form after checking its indices, and others unchanged."""
     if not is_csr(X):
         return X
@@ -239,6 +255,15 @@ class BinLayout:
             is_category=self.is_category[features],
         )
 
+    def read_feature(self, bins: Any, feature: int) -> NDArray[np.intp]:
+        """Return each row's bin of one feature."""
+        if not isinstance(bins, np.ndarray):
+            return np.asarray(bins[:, [feature]].toarray()[:, 0] ^ self.zero_bins[feature])
+        if feature < self.n_narrow:
+            return bins[:, feature].astype(np.intp)
+        low_byte = 2 * feature - self.n_narrow
+        return bins[:, low_byte] + _kernels.NARROW_BINS * bins[:, low_byte + 1].astype(np.intp)
+
     def densify(self, bins: Any) -> NDArray[np.uint8]:
         """Convert binned data to the dense format."""
         if isinstance(bins, np.ndarray):
@@ -287,22 +312,21 @@ class Binner:
         )
         for column, values in zip(categories, sample.categories, strict=True):
             thresholds[column] = values[~np.isnan(values)] + 0.0  # This turns -0.0 into 0.0.
+        return cls.from_thresholds(thresholds, categories, names)
+
+    @classmethod
+    def from_thresholds(
+        cls, thresholds: dict[int, Array], categories: Collection[int], names: Sequence[str]
+    ) -> Self:
+        """Lay out the thresholds or categories of each column as the arrays that kernels read."""
+        for column in categories:
             if len(thresholds[column]) > _MAX_CATEGORIES:
                 raise DataError(
                     f"column {names[column]!r} has {len(thresholds[column]):,} categories, "
                     f"but trees support at most {_MAX_CATEGORIES:,}: merge rare categories, or "
                     "remove the column from categorical_features"
                 )
-        if not thresholds:  # The kernels need at least one feature.
-            thresholds = {0: np.empty(0)}
-
-        return cls._from_thresholds(thresholds, categories, n_features=len(names))
-
-    @classmethod
-    def _from_thresholds(
-        cls, thresholds: dict[int, Array], categories: Collection[int], n_features: int
-    ) -> Self:
-        """Lay out the thresholds of each column as the flat arrays that the kernels read."""
+        thresholds = thresholds or {0: np.empty(0)}  # The kernels need at least one feature.
         columns = np.array(sorted(thresholds), np.int64)
         is_category = np.isin(columns, list(categories))
         # A numeric feature has one more bin than it has thresholds, and a categorical feature has
@@ -317,7 +341,22 @@ class Binner:
             is_category=is_category[order].astype(np.uint8),
             edges=np.concatenate([np.empty(0), *padded]),
             starts=np.cumsum([0, *map(len, padded)], dtype=np.int64),
-            n_features=n_features,
+            n_features=len(names),
+        )
+
+    def take(self, columns: NDArray[np.intp]) -> Self | None:
+        """Return the binner of some ascending columns of X, or None if it has none of them."""
+        is_kept = np.isin(self.columns, columns)
+        if not is_kept.any():
+            return None
+        lengths = np.diff(self.starts)
+        return type(self)(
+            columns=np.searchsorted(columns, self.columns[is_kept]),
+            sizes=self.sizes[is_kept],
+            is_category=self.is_category[is_kept],
+            edges=self.edges[np.repeat(is_kept, lengths)],
+            starts=np.append(0, lengths[is_kept].cumsum()),
+            n_features=len(columns),
         )
 
     def __getstate__(self) -> dict[str, Any]:
@@ -389,7 +428,7 @@ class Binner:
         """Return the bin of each value of X, as a matrix of bytes, which may be sparse if X is."""
         if X.shape[1] != self.n_features:
             raise DataError(f"a block of X has {X.shape[1]} columns, not {self.n_features}")
-        X = _check_sparse(X)
+        X = check_sparse(X)
         if self.keeps_sparse(X):
             return self._bin_sparse(X)
         return self._bin_dense(X, n_threads)
@@ -507,29 +546,37 @@ def _bin_lazily(
         source = merge_column_blocks(source, is_recut=False)
     (X,) = source.parts
     row_chunks = X.chunks[0]
-    meta = np.empty((0, 0), np.uint8)
     binned_row_bytes = float(binner.width)
     if binner.keeps_sparse(X._meta):  # Its CSR and CSC copies together are about as large as X.
-        meta = empty_csr(0, meta.dtype)
         binned_row_bytes = sum(source.block_nbytes) / X.shape[0]
     min_parts = min(max(sum(row_chunks) // _BLOCK_ROWS, _MIN_BLOCKS), MIN_PARTS)
     row_cost_bytes = binned_row_bytes + _ROW_OVERHEAD_BYTES
     fair_rows = choose_part_bytes(sum(row_chunks) * row_cost_bytes, min_parts) / row_cost_bytes
-    # `partial` hides the binner's fields from Dask, which would take a dataclass apart. The result
-    # may be a task, and so is an argument of `call` instead of the function that is mapped.
-    to_bins = snapshot_function(partial(binner))
-    chunks = (row_chunks, (binner.width,))
-    bins = da.map_blocks(call, to_bins, X, token="bin", dtype=np.uint8, chunks=chunks, meta=meta)
     lazy_weight = _join_offset_lazily(source, row_chunks)
     return replace(
         source,
-        parts=(bins,),
+        parts=(map_to_bins(X, binner),),
         sample_weight=lazy_weight,
         feature_names=names,
         known_nbytes=tuple(n * binned_row_bytes for n in row_chunks),
         min_parts=min_parts,
         max_block_rows=min(fair_rows, max_rows),
     )
+
+
+def map_to_bins(X: da.Array, binner: Binner) -> da.Array:
+    """Lazily bin an array whose chunks have whole rows."""
+    meta = np.empty((0, 0), np.uint8)
+    if binner.keeps_sparse(X._meta):
+        meta = empty_csr(0, meta.dtype)
+    # `partial` hides the binner's fields from Dask, which would take a dataclass apart. The result
+    # may be a task, and so is an argument of `call` instead of the function that is mapped.
+    to_bins = snapshot_function(partial(binner))
+    chunks = (X.chunks[0], (binner.width,))
+    bins: da.Array = da.map_blocks(
+        call, to_bins, X, token="bin", dtype=np.uint8, chunks=chunks, meta=meta
+    )
+    return bins
 
 
 def _join_offset_lazily(source: DaskSource, row_chunks: tuple[int, ...]) -> Any:
@@ -581,9 +628,8 @@ def _learn_numeric_thresholds(
 ) -> dict[int, Array]:
     """Return the bin thresholds of each column that a tree could split."""
     n_drawn = sample.rows.shape[0]
-    # This is `min_samples_leaf`, scaled from the whole dataset to the subsample.
-    min_samples = max(min_samples_leaf * n_drawn // max(sample.n_rows, 1), 1)
-    values_by_column = _list_columns(sample.rows, min_samples)
+    min_samples = scale_to_sample(min_samples_leaf, n_drawn, sample.n_rows)
+    values_by_column = list_columns(sample.rows, min_samples)
     compute_thresholds = partial(
         _compute_bin_thresholds,
         n_rows=n_drawn,
@@ -601,7 +647,7 @@ def _learn_numeric_thresholds(
     return {column: thresholds for column, thresholds in pairs if thresholds is not None}
 
 
-def _list_columns(rows: Any, min_samples: int) -> dict[int, Array]:
+def list_columns(rows: Any, min_samples: int = 0) -> dict[int, Array]:
     """Return the values of each column. Of sparse rows, return only the stored values.
 
     Sparse columns with fewer than ``min_samples`` of those are left out.
@@ -619,31 +665,41 @@ def _compute_bin_thresholds(
 ) -> Array | None:
     """Return thresholds that divide a feature's values into at most ``max_bins`` bins.
 
-    ``values`` may lack some zeros of its ``n_rows`` samples. A very frequent value counts as
-    exactly one full bin, so that the remaining bins are distributed evenly over the other values.
+    ``values`` may lack some zeros of its ``n_rows`` samples. See `choose_bin_ends` for None.
+    """
+    distinct, counts, n_zeros = count_distinct(values, n_rows)
+    by_width = partial(_divide_by_width, distinct, equal_width_fraction)
+    ends = choose_bin_ends(counts, n_rows, n_zeros, max_bins, min_samples, by_width)
+    return None if ends is None else compute_midpoints(distinct, ends)
+
+
+def choose_bin_ends(
+    counts: NDArray[np.intp],
+    n_rows: int,
+    n_zeros: int,
+    max_bins: int,
+    min_samples: int,
+    by_width: Callable[[int], NDArray[np.intp]] = lambda _: np.empty(0, np.intp),
+) -> NDArray[np.intp] | None:
+    """Return the index of the last value of each bin, given the counts of the sorted values.
+
+    A very frequent value counts as exactly one full bin, so that the remaining bins are distributed
+    evenly over the other values. ``by_width`` may place some of the thresholds, given their number.
     Returns None if no split could put ``min_samples`` samples on each side.
     """
-    n_zeros = n_rows - int(np.count_nonzero(values))
-    distinct, counts, n_missing = _count_distinct(values, n_rows, n_zeros)
-    n_most_frequent = max(n_missing, counts.max(initial=0))
-    if n_rows - n_most_frequent < min_samples:
+    n_missing = n_rows - counts.sum()
+    if n_rows - counts.max(initial=n_missing) < min_samples:
         return None
     if n_zeros >= _SPARSE_FRACTION * n_rows:
         # A mostly zero feature gets fewer bins, in line with its number of other values.
         max_bins = min(max_bins, 3 + (n_rows - n_zeros) // _SPARSE_BIN_SAMPLES)
-
-    # Find the index in `distinct` of the value before each threshold. If there are enough bins,
-    # each value gets its own.
-    last_of_bin = np.arange(len(distinct) - 1)
-    if len(distinct) > max_bins:
-        n_equal_width = int(equal_width_fraction * max_bins)
-        last_of_bin = _divide_by_frequency(counts, max_bins - n_equal_width)
-        if n_equal_width:
-            last_of_bin = np.union1d(last_of_bin, _divide_by_width(distinct, n_equal_width))
-    return _compute_midpoints(distinct, last_of_bin)
+    if len(counts) <= max_bins:
+        return np.arange(len(counts) - 1)
+    evenly_spaced = by_width(max_bins)
+    return np.union1d(_divide_by_frequency(counts, max_bins - len(evenly_spaced)), evenly_spaced)
 
 
-def _compute_midpoints(distinct: Array, last_of_bin: NDArray[np.intp]) -> Array:
+def compute_midpoints(distinct: Array, last_of_bin: NDArray[np.intp]) -> Array:
     """Return a finite threshold between each bin's last value and the next distinct value."""
     below = distinct[last_of_bin]
     above = distinct[last_of_bin + 1]
@@ -655,13 +711,12 @@ def _compute_midpoints(distinct: Array, last_of_bin: NDArray[np.intp]) -> Array:
     return np.asarray(0.5 * below + 0.5 * above)
 
 
-def _count_distinct(
-    values: Array, n_rows: int, n_zeros: int
-) -> tuple[Array, NDArray[np.intp], int]:
-    """Return a feature's sorted distinct values, the count of each, and the count of NaN.
+def count_distinct(values: Array, n_rows: int) -> tuple[Array, NDArray[np.intp], int]:
+    """Return a feature's sorted distinct values without NaN, the count of each, and that of 0.
 
-    The feature has ``n_zeros`` zeros among ``n_rows`` samples, including any that ``values`` omits.
+    The feature has ``n_rows`` samples, of which ``values`` may omit some zeros.
     """
+    n_zeros = n_rows - int(np.count_nonzero(values))
     if len(values) < n_rows:  # One zero stands in for those that a sparse column does not store.
         values = np.append(values, values.dtype.type(0))
     ordered = np.sort(values)
@@ -672,11 +727,12 @@ def _count_distinct(
     distinct = ordered[firsts].astype(np.float64)
     counts = np.diff(firsts, append=n_present)
     counts[distinct == 0.0] = n_zeros
-    return distinct, counts, len(values) - n_present
+    return distinct, counts, n_zeros
 
 
-def _divide_by_width(distinct: Array, n_thresholds: int) -> NDArray[np.intp]:
-    """Space thresholds evenly, and return the index of the last distinct value below each."""
+def _divide_by_width(distinct: Array, fraction: float, n_bins: int) -> NDArray[np.intp]:
+    """Space a fraction of the thresholds evenly; return the index of the last value below each."""
+    n_thresholds = int(fraction * n_bins)
     finite = distinct[np.isfinite(distinct)]
     steps = np.arange(1, n_thresholds + 1) / (n_thresholds + 1)
     grid = (1.0 - steps) * finite[0] + steps * finite[-1]
@@ -699,7 +755,7 @@ def _divide_by_frequency(counts: NDArray[np.intp], n_bins: int) -> NDArray[np.in
     n_frequent = np.argmax(top_counts <= samples_per_bin)
     # Each value takes up a fraction of a bin, and belongs to the bin that its middle falls into.
     fractions = np.minimum(counts / samples_per_bin[n_frequent], 1.0)
-    bin_of_value = np.floor(np.cumsum(fractions) - 0.5 * fractions)
+    bin_of_value = np.floor(np.cumsum(fractions) - 0.5 * fractions + _BIN_ROUNDING)
     return np.flatnonzero(np.diff(bin_of_value))
 
 

@@ -165,6 +165,12 @@ class BaseForest(TreeEstimator):
                 UserWarning,
             )
         rows = self._open_training(X, y, sample_weight)
+        if rows.pinned_columns is not None:
+            raise IncompatibleError(
+                f"{type(self).__name__} needs all columns of a row, but those of {rows.parties} "
+                "may not be brought together: use HistGradientBoostingClassifier or "
+                "HistGradientBoostingRegressor, or a linear model"
+            )
         if callable(self.oob_score):
             rows.require_poolable("oob_score=<function>")
         training = self._grow(rows, self._make_solver)

@@ -53,8 +53,14 @@ from dask_dml._utils.param_validation import (
 from dask_dml._utils.typing import Array
 from dask_dml.core._estimator import rollback_on_error
 from dask_dml.core._validation_set import reading_validation_set, warn_of_first_round
-from dask_dml.ensemble._base import OutputTransform, TreeClassifier, TreeEstimator, TreeRegressor
-from dask_dml.ensemble._binning import BinnedSummaryQuery, Binner, bin_source
+from dask_dml.ensemble._base import (
+    OutputTransform,
+    TreeClassifier,
+    TreeEstimator,
+    TreeRegressor,
+    bin_rows,
+)
+from dask_dml.ensemble._binning import BinnedSummaryQuery, Binner
 from dask_dml.ensemble._block_state import BlockSamples, InitBlockState
 from dask_dml.ensemble._booster import (
     BoostingSettings,
@@ -72,7 +78,7 @@ from dask_dml.ensemble._predictor import Ensemble, Trees
 from dask_dml.ensemble._solver import TrainingSetup
 from dask_dml.errors import DataError, DataWarning, IncompatibleError
 from dask_dml.metrics._scorer import (
-    check_party_scoring,
+    check_scorers_at_parties,
     is_standard_scorer,
     list_scorer_names,
     resolve_scoring,
@@ -174,7 +180,7 @@ class BaseHistGradientBoosting(TreeEstimator):
     """
 
     learning_rate: Positive = 0.1
-    max_leaf_nodes: Count | Literal["auto"] | None = 31
+    max_leaf_nodes: Count | Literal["auto"] | None = 31  # type: ignore[assignment]
     max_iter: Count = 100
     l1_regularization: NotNegative = 0.0
     l2_regularization: NotNegative = 0.0
@@ -252,6 +258,8 @@ class BaseHistGradientBoosting(TreeEstimator):
         validation = self._open_validation_set(X_val, y_val, sample_weight_val, offset_val)
         if validation is not None and (offset is None) != (offset_val is None):
             raise IncompatibleError("with X_val, give both offset and offset_val, or neither")
+        if validation is not None and offset_val is not None:
+            validation.require_poolable("offset_val")
         self._check_scored_data(rows if validation is None else validation)
 
         solver, state, source = self._grow(
@@ -328,7 +336,8 @@ class BaseHistGradientBoosting(TreeEstimator):
         argument = f"{type(self).__name__}(scoring=<callable>)"
         if scorer is None or not self.early_stopping:
             return
-        check_party_scoring(self, scorer, rows.X)
+        if rows.parties is not None:
+            check_scorers_at_parties(self, scorer, rows.parties)
         if rows.is_lazy and not (uses_only_predictions(scorer) and is_standard_scorer(scorer)):
             raise IncompatibleError(
                 f"{argument} needs the validation set in memory, but it is lazy: pass X_val and "
@@ -570,13 +579,11 @@ class BaseHistGradientBoosting(TreeEstimator):
         self, rows: Rows, encoder: EncodeTarget, setup: TrainingSetup
     ) -> Executor:
         """Check the validation set, and return an executor for its binned blocks."""
-        if not rows.has_party_rows:
-            rows.require_poolable("X_val")
         rows.disclose_bins("X_val")
         binner = setup.initial.binner
-        unbinned = self._open_validation_source(rows, setup)
-        source = bin_source(unbinned, binner, self._get_loss().n_outputs)
-        executor = setup.run.open_validation(source)
+        opened, unbinned = self._open_validation_source(rows, setup)
+        source, adapt = bin_rows(opened, unbinned, binner, self._get_loss().n_outputs)
+        executor = adapt(setup.run.open_validation(source))
         with reading_validation_set("X_val, y_val, sample_weight_val, offset_val"):
             summary = executor.run_round(
                 BinnedSummaryQuery(self._target_kind, source.feature_names)
@@ -593,13 +600,13 @@ class BaseHistGradientBoosting(TreeEstimator):
         executor.derive(step)
         return executor
 
-    def _open_validation_source(self, rows: Rows, setup: TrainingSetup) -> Source:
+    def _open_validation_source(self, rows: Rows, setup: TrainingSetup) -> tuple[Rows, Source]:
         """Encode the validation set like the training data, and check that their features match."""
         with reading_validation_set("X_val, y_val, sample_weight_val, offset_val"):
             opened = self._open_rows(rows.X, rows.y, rows.sample_weight)
             unbinned = replace(opened, offset=rows.offset).source(self)
             self._feature_schema.check_width(len(unbinned.feature_names))
-            return setup.run.load_validation(unbinned)
+            return opened, setup.run.load_validation(unbinned)
 
     def _check_validation_summary(
         self, val_summary: DataSummary, training_summary: DataSummary
@@ -677,7 +684,7 @@ class BaseHistGradientBoosting(TreeEstimator):
         IncompatibleError
             If the model was fitted with an offset, and none is given.
         """
-        check_is_fitted(self)
+        self._check_whole("predict alone")
         return as_predictions(self._map_raw_predictions(X, self._prediction(), offset), self)
 
     @supervised
@@ -689,7 +696,7 @@ class BaseHistGradientBoosting(TreeEstimator):
 
     def staged_predict(self, X: Any, *, offset: Any = None) -> Iterator[Any]:
         """Yield the predictions after each iteration, as arrays of shape (n,)."""
-        check_is_fitted(self)
+        self._check_whole("predict alone")
         yield from self._map_stages(X, offset, self._prediction())
 
     def _map_stages(self, X: object, offset: object, output: OutputTransform) -> Iterator[RowArray]:
@@ -799,12 +806,12 @@ class HistGradientBoostingClassifier(BaseHistGradientBoosting, TreeClassifier):
 
     def predict_proba(self, X: Any, *, offset: Any = None) -> Any:
         """Predict class probabilities, shape (n, K)."""
-        check_is_fitted(self)
+        self._check_whole("predict alone")
         return self._map_raw_predictions(X, self._probabilities(), offset)
 
     def decision_function(self, X: Any, *, offset: Any = None) -> Any:
         """Return the raw predictions, of shape (n,), or (n, K) for K > 2 classes."""
-        check_is_fitted(self)
+        self._check_whole("predict alone")
         return self._map_raw_predictions(X, self._decisions(), offset)
 
     def _decisions(self) -> OutputTransform:
@@ -815,12 +822,12 @@ class HistGradientBoostingClassifier(BaseHistGradientBoosting, TreeClassifier):
 
     def staged_decision_function(self, X: Any, *, offset: Any = None) -> Iterator[Any]:
         """Yield the result of `decision_function` after each iteration."""
-        check_is_fitted(self)
+        self._check_whole("predict alone")
         yield from self._map_stages(X, offset, self._decisions())
 
     def staged_predict_proba(self, X: Any, *, offset: Any = None) -> Iterator[Any]:
         """Yield the result of `predict_proba` after each iteration."""
-        check_is_fitted(self)
+        self._check_whole("predict alone")
         yield from self._map_stages(X, offset, self._probabilities())
 
 

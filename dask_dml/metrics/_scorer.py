@@ -314,6 +314,11 @@ def check_party_scoring(estimator: BaseEstimator, scoring: object, X: object) ->
             f"scoring={scoring!r} is not available if the parties {parties} hold different "
             "columns: leave it out to use the model's score, or call evaluate on a test set"
         )
+    check_scorers_at_parties(estimator, scoring, parties)
+
+
+def check_scorers_at_parties(estimator: BaseEstimator, scoring: object, parties: object) -> None:
+    """Raise IncompatibleError unless the parties can summarize their rows for each scorer."""
     combined = check_scoring(estimator, scoring)
     for scorer in (get_scorers(combined) or {"": combined}).values():
         if is_passthrough_scorer(scorer):

@@ -51,7 +51,7 @@ SECTIONS = {
     "Many workers": ("scaling", "worker-sizes"),
     "Synchronous and asynchronous training": ("asynchronous", "combinations", "topologies"),
     "Large sparse models": ("hashed", "hashed-memory", "hashed-faults"),
-    "Federated learning": ("parties", "study"),
+    "Federated learning": ("parties", "party-trees", "study"),
     "Fault tolerance": ("recovery", "server", "watching", "supervision", "scheduler", "audits"),
     "Reports and monitoring": ("report", "drift", "dashboard"),
     "Serving and exports": ("single-rows", "exports"),

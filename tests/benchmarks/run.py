@@ -40,6 +40,7 @@ import layouts
 import networks
 import parquet
 import parties
+import party_trees
 import private_models
 import recommenders
 import recovery
@@ -89,6 +90,7 @@ def main() -> int:
         topologies,
         parquet,
         parties,
+        party_trees,
         study,
         storage,
         stored_tables,

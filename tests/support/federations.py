@@ -194,7 +194,12 @@ def qualify(module, names):
 
 # What docs/distributed/federated-learning.md lists as supported must not refuse the dataset.
 SUPPORTED = {
-    "vertical": {"open_dataset", *qualify("linear_model", LINEAR_MODELS), *EVALUATIONS},
+    "vertical": {
+        "open_dataset",
+        *qualify("linear_model", LINEAR_MODELS),
+        *qualify("ensemble", "HistGradientBoostingClassifier, HistGradientBoostingRegressor"),
+        *EVALUATIONS,
+    },
     "horizontal": {
         "open_dataset",
         *qualify("linear_model", LINEAR_MODELS),

@@ -190,6 +190,7 @@ void apply_splits(
 }
 
 void bind_partition(Module& module) {
+    module.add_constant("SPLIT_COLUMN", SPLIT_COLUMN);
     module.add_constant("IN_BAG", IN_BAG);
     module.add_constant("OUT_OF_BAG", OUT_OF_BAG);
     module.add_kernel<init_sample_indices>("init_sample_indices", "is_drawn, partition");

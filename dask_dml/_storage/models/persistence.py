@@ -27,7 +27,7 @@ from dask_dml._numerics.environment import describe_environment
 from dask_dml._partitions.collections.raw_columns import RawColumns
 from dask_dml._storage.models import saved_wrappers
 from dask_dml._storage.models.saved_wrappers import is_fitted_name
-from dask_dml._storage.parties.ownership import SLICE, Ownership, join_slices, slice_of
+from dask_dml._storage.parties.ownership import SLICE, Ownership, Slicing, join_slices, slice_of
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.functions import SavedFunction
 from dask_dml._utils.objects import get_library, join_reprs
@@ -355,7 +355,7 @@ def load_model(
     -------
     estimator or sklearn.pipeline.Pipeline
         The fitted model, with the default runtime, checkpoint and callbacks. A single party's slice
-        contains only that party's columns of `coef_`, and cannot predict. An estimator's
+        describes only that party's columns, and cannot predict. An estimator's
         `environment_` still lists the library versions and BLAS kernels of its fit.
 
     Raises
@@ -396,7 +396,7 @@ def load_model(
 
     try:
         if isinstance(store, list | tuple):
-            model = _from_description(join_slices(named_contents, _get_constructor))
+            model = _from_description(join_slices(named_contents, _get_constructor, _get_slicing))
         else:
             _, encoded = named_contents[0]
             model = _decode_model(encoded, resolve)
@@ -555,6 +555,11 @@ def _get_estimator_class(name: str) -> type[BaseEstimator]:
     raise LookupError(f"there is no estimator {name!r}")
 
 
+def _get_slicing(name: str) -> type[Slicing]:
+    slicing: type[Slicing] = _get_estimator_class(name)._slicing
+    return slicing
+
+
 def _is_custom(cls: type) -> bool:
     """Whether a class is built on `dask_dml.core` by a user, and not on a built-in model."""
     if _is_built_in(cls) or not issubclass(cls, Storable):
@@ -632,6 +637,7 @@ class Storable(BaseEstimator):
     # the coefficients was loaded, `_slice_owner` is that party's name.
     _ownership: Ownership | None = None
     _slice_owner: str | None = None
+    _slicing: ClassVar[type[Slicing]] = Slicing
     _coordinates: list[str] | None = None  # see `remember_coordinates`
     _raw_columns: RawColumns | None = None  # see `remember_raw_columns`
 
@@ -673,16 +679,19 @@ class Storable(BaseEstimator):
         store, overwrite, storage_options
             See `dask_dml.save`.
         owner : str, optional
-            A key of `owner_columns_`. If given, only this party's slice is saved: its columns of
-            `coef_` and their names. The intercept, classes and parameters are in the slice of the
-            party that holds the target. `load_model` reassembles the slices of all parties.
+            A key of `owner_columns_`. If given, only this party's slice is saved: the names of its
+            columns, and their coefficients or thresholds. The intercept or the leaves, the classes
+            and the parameters are in the slice of the party that holds the target. `load_model`
+            reassembles the slices of all parties.
 
         Raises
         ------
         IncompatibleError
             If `owner` holds no features of this model, or the model is itself a slice.
         """
-        model = _describe(self) if owner is None else slice_of(_describe(self), owner)
+        model = _describe(self)
+        if owner is not None:
+            model = slice_of(model, owner, self._slicing)
         _write(encode(model, get_object_state, _INLINE_BELOW), store, overwrite, storage_options)
 
     def _state(self) -> dict[str, Any]:
@@ -759,7 +768,7 @@ class Storable(BaseEstimator):
         if self._slice_owner is not None:
             # Only one party's share of the model was loaded, with that party's features.
             start, stop = state["ownership"].columns[self._slice_owner]
-            self.n_features_in_ = stop - start
+            self.n_features_in_ = len(state.get("own_features", range(start, stop)))
         self._check_shapes()
 
     def _check_shapes(self) -> None:
@@ -784,8 +793,9 @@ class Storable(BaseEstimator):
             require(classes.ndim == 1 and (is_binary or has_output_per_class), "classes")
 
     def _check_whole(self, action: str) -> None:
-        """Raise an error if the model is unfitted, or holds only one party's coefficients."""
-        check_is_fitted(self)
+        """Raise an error if the model is unfitted, or holds only one party's slice."""
+        if "n_features_in_" not in vars(self):  # `check_is_fitted` is slow for a single row.
+            check_is_fitted(self)
         if self._ownership is not None and self._slice_owner is not None:
             raise IncompatibleError(
                 f"this {type(self).__name__} is the slice of "

@@ -61,6 +61,18 @@ class Party:
     is_pinned: bool
 
 
+@dataclass
+class _SingleWarning:
+    """Warns only once. All selections of a dataset share one."""
+
+    is_given: bool = False
+
+    def give(self, message: str) -> None:
+        if not self.is_given:
+            warn_at_call_site(message, DataWarning)
+            self.is_given = True
+
+
 class JoinedDataset(DatasetView):
     """Base class of the datasets of several parties, which refuse to be used as arrays."""
 
@@ -238,6 +250,7 @@ class OwnedDataset(JoinedDataset):
     alignment: pd.DataFrame
     _part_columns: tuple[RawColumns, ...]
     _chunk_regions: tuple[int, ...]
+    _warning: _SingleWarning = field(default_factory=_SingleWarning)
 
     @property
     def owners(self) -> tuple[Party, ...]:
@@ -289,22 +302,53 @@ class OwnedDataset(JoinedDataset):
         return rearranged
 
     def _with_codes(self) -> BaseDataset:
+        if not any(own.encoded for own in self._part_columns):
+            return self
+        if self.parties is not None:
+            return self._put_codes_last()
         has_sparse_parts = any(issparse(part._meta) for part in self.parts)
         has_codes = any(own.categorical for own in self._part_columns)
-        return self._pool() if has_codes and not (self.parties or has_sparse_parts) else self
+        return self._pool() if has_codes and not has_sparse_parts else self
 
     def _pool(self) -> DatasetRows:
-        """Return blocks of whole rows, with the codes of all parties after their numbers."""
+        """Return blocks of whole rows."""
+        return view_all_rows(self._put_codes_last())
+
+    def _put_codes_last(self) -> OwnedDataset:
+        """Order the features as in one store: the codes of all parties follow their numbers."""
         columns = self._raw_columns.with_codes()
         pairs = zip(self.parts, self._part_columns, strict=True)
+        parts = tuple(rearrange(part, own, own.with_codes()) for part, own in pairs)
         X = da.map_blocks(
             _pool_blocks,
-            *(rearrange(part, own, own.with_codes()) for part, own in pairs if own.names),
+            *(part for part in parts if part.shape[1]),
             chunks=(self.grid.row_chunks, (self.n_columns,)),
             meta=np.empty((0, 0), self._matrix.dtype),
         )
-        pooled = replace(self, _matrix=X, feature_names=columns.feature_names, _raw_columns=columns)
-        return view_all_rows(pooled)
+        return replace(
+            self,
+            _matrix=X,
+            parts=parts,
+            feature_names=columns.feature_names,
+            _raw_columns=columns,
+            _part_columns=tuple(own.with_codes() for own in self._part_columns),
+        )
+
+    def _locate_parts(self) -> list[NDArray[np.intp]]:
+        """Return the positions of each party's raw columns in the result of `_with_codes`."""
+        n_codes = [len(own.categorical) for own in self._part_columns]
+        n_numbers = [len(own.names) - len(own.categorical) for own in self._part_columns]
+        numbers = np.arange(len(self.parts))
+        part_of_column = np.append(numbers.repeat(n_numbers), numbers.repeat(n_codes))
+        return [np.flatnonzero(part_of_column == number) for number in numbers]
+
+    def _disclose_splits(self, operation: str) -> None:
+        """Warn of what trees tell the parties, unless this dataset has done so before."""
+        self._warning.give(
+            f"{operation} discloses the target to all of {self.parties}, the rank order of their "
+            "columns to the holder of the target, and all thresholds to this client. Nothing is "
+            "encrypted; see 'What the parties learn' in the guide to federated learning"
+        )
 
     def _rearrange_parts(self, columns: RawColumns) -> OwnedDataset:
         parts = []
@@ -421,11 +465,6 @@ def join_part_columns(parts: Sequence[RawColumns]) -> RawColumns:
     return RawColumns.side_by_side(parts)
 
 
-@dataclass
-class _Once:
-    is_given: bool = False
-
-
 @dataclass(frozen=True, repr=False, eq=False)
 class JoinedRows(JoinedDataset):
     """A dataset that concatenates the rows of several parties' stores (horizontal partitioning).
@@ -465,7 +504,7 @@ class JoinedRows(JoinedDataset):
     owners: tuple[Party, ...]
     _chunk_owners: tuple[str, ...]
     layout: Layout = "horizontal"
-    _warning: _Once = field(default_factory=_Once)  # All selections of a dataset share it.
+    _warning: _SingleWarning = field(default_factory=_SingleWarning)
 
     @property
     def chunk_owners(self) -> tuple[str, ...]:
@@ -512,14 +551,11 @@ class JoinedRows(JoinedDataset):
 
     def _disclose_bins(self, operation: str) -> None:
         """Warn that counts in bins leave the parties, unless this dataset has done so before."""
-        if not self._warning.is_given:
-            warn_at_call_site(
-                f"{operation} needs counts in bins from the parties. They are sent only to this "
-                "client, but a bin can hold one row, so single values and their targets can be "
-                "inferred here; see 'What the parties learn' in the guide to federated learning",
-                DataWarning,
-            )
-            self._warning.is_given = True
+        self._warning.give(
+            f"{operation} needs counts in bins from the parties. They are sent only to this "
+            "client, but a bin can hold one row, so single values and their targets can be "
+            "inferred here; see 'What the parties learn' in the guide to federated learning"
+        )
 
     def with_features(
         self, X: da.Array, placement: Placement, names: Sequence[str] | None = None

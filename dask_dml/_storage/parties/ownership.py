@@ -43,6 +43,19 @@ class Ownership:
         """Describe a party and its columns for an error message."""
         return f"party {owner!r}, {_describe_columns(*self.columns[owner])}"
 
+    def check_presence(self, dataset: BaseDataset, n_fitted: int) -> None:
+        """Raise DataError if a dataset has fewer raw columns than the fit, and lacks a party."""
+        present = {self.counterparts.get(name, name) for name in dataset._party_columns}
+        with_columns = [name for name, (start, stop) in self.columns.items() if stop > start]
+        absent = [name for name in with_columns if name not in present]
+        n_found = len(dataset._raw_columns.names)
+        if absent and n_found < n_fitted:
+            raise DataError(
+                f"{dataset.url} has {n_found} of the {n_fitted} columns of the fit, and is not "
+                f"joined with a store of {join_reprs(absent)}: join the stores of "
+                f"{join_reprs(with_columns)} by id, or pass a table that has all columns"
+            )
+
     def check_columns(self, dataset: BaseDataset) -> None:
         """Raise DataError unless each party holds the same range of columns as during the fit.
 
@@ -64,10 +77,50 @@ def _describe_columns(start: int, stop: int) -> str:
     return f"columns {start} to {stop - 1}" if stop > start else "no columns"
 
 
-def slice_of(model: dict[str, Any], owner: str) -> dict[str, Any]:
+class Slicing:
+    """Divides the saved state of a linear model among parties. Other models have subclasses."""
+
+    @staticmethod
+    def select(model: dict[str, Any], owner: str) -> dict[str, Any]:
+        """Return the entries of a slice that describe the party's own features."""
+        start, stop = model["ownership"].columns[owner]
+        names = model["feature_names"]
+        own = {
+            "coef": np.ascontiguousarray(model["coef"][..., start:stop]),
+            "feature_names": None if names is None else names[start:stop],
+        }
+        if (raw := model.get("raw_columns")) is not None:
+            spans = raw.locate_features().items()
+            own_names = [name for name, span in spans if start <= span.start < stop]
+            own["raw_columns"] = raw.select(own_names)
+        return own
+
+    @staticmethod
+    def join(whole: dict[str, Any], slices: Mapping[str, dict[str, Any]]) -> dict[str, Any]:
+        """Undo `select`. ``whole`` is the target's slice, and ``slices`` has all by their URLs."""
+        ownership = whole["ownership"]
+        for url, part in slices.items():
+            start, stop = ownership.columns[part["owner"]]
+            width = part["coef"].shape[-1]
+            if width != stop - start:
+                raise StoreFormatError(
+                    f"{url} has coefficients for {width} columns, but "
+                    f"{ownership.describe(part['owner'])}, needs {stop - start}: the store was "
+                    "changed; save the model again"
+                )
+        parts = slices.values()
+        joined: dict[str, Any] = {"coef": np.concatenate([part["coef"] for part in parts], axis=-1)}
+        if whole["feature_names"] is not None:
+            joined["feature_names"] = [name for part in parts for name in part["feature_names"]]
+        if "raw_columns" in whole:
+            joined["raw_columns"] = RawColumns.side_by_side([part["raw_columns"] for part in parts])
+        return joined
+
+
+def slice_of(model: dict[str, Any], owner: str, slicing: type[Slicing]) -> dict[str, Any]:
     """Return the part (*slice*) of a model's saved state that one party may keep.
 
-    A slice contains the party's coefficients and feature names. Other entries, such as the
+    A slice contains what ``slicing`` selects for the party. Other entries, such as the
     intercept, are None unless the party holds the target or the entry is listed in `_SHARED`.
     """
     ownership = model["ownership"]
@@ -80,44 +133,33 @@ def slice_of(model: dict[str, Any], owner: str) -> dict[str, Any]:
             f"{model['estimator']}.save(owner={owner!r}): the fit had {description}; name one "
             "of those parties, or leave owner out to save the whole model"
         )
-    start, stop = column_ranges[owner]
     owner = ownership.counterparts.get(owner, owner)
-    names = model["feature_names"]
     holds_target = owner == ownership.target
     visible = {
         key: value if holds_target or key in _SHARED else None for key, value in model.items()
     }
-    if (raw := model.get("raw_columns")) is not None:
-        spans = raw.locate_features().items()
-        own = [name for name, span in spans if start <= span.start < stop]
-        visible["raw_columns"] = raw.select(own)
-    return visible | {
-        "kind": SLICE,
-        "owner": owner,
-        "coef": np.ascontiguousarray(model["coef"][..., start:stop]),
-        "feature_names": None if names is None else names[start:stop],
-    }
+    return visible | {"kind": SLICE, "owner": owner} | slicing.select(model, owner)
 
 
 def join_slices(
-    slices: Sequence[tuple[str, Encoded]], get_class: Callable[[str], Callable[..., Any]]
+    slices: Sequence[tuple[str, Encoded]],
+    get_class: Callable[[str], Callable[..., Any]],
+    get_slicing: Callable[[str], type[Slicing]],
 ) -> dict[str, Any]:
-    """Reassemble a model that was saved per party, given (URL, content) pairs in any order."""
-    ownership, by_party = _decode_slices(slices, get_class)
-    in_order = [by_party[owner] for owner in ownership.columns]
+    """Reassemble a model that was saved per party, given (URL, content) pairs in any order.
+
+    ``get_slicing`` takes the name of the estimator.
+    """
+    ownership, by_url = _decode_slices(slices, get_class)
     # Only the slice of the party with the target has the other entries, such as the intercept.
-    whole = by_party[ownership.target] | {"owner": None}
-    if whole["feature_names"] is not None:
-        whole["feature_names"] = [name for part in in_order for name in part["feature_names"]]
-    if "raw_columns" in whole:
-        whole["raw_columns"] = RawColumns.side_by_side([part["raw_columns"] for part in in_order])
-    return whole | {"coef": np.concatenate([part["coef"] for part in in_order], axis=-1)}
+    whole = next(part for part in by_url.values() if part["owner"] == ownership.target)
+    return whole | {"owner": None} | get_slicing(whole["estimator"]).join(whole, by_url)
 
 
 def _decode_slices(
     slices: Sequence[tuple[str, Encoded]], get_class: Callable[[str], Callable[..., Any]]
 ) -> tuple[Ownership, dict[str, dict[str, Any]]]:
-    """Decode the slices by party, and check that there is exactly one for each party of a fit."""
+    """Decode exactly one slice for each party of a fit. Return them by URL, in column order."""
     by_party: dict[str, dict[str, Any]] = {}
     urls: dict[str, str] = {}
     ownership: Ownership | None = None
@@ -142,13 +184,6 @@ def _decode_slices(
                 f"{urls[owner]} and {url} both hold the slice of "
                 f"{ownership.describe(owner)}: give each slice once"
             )
-        start, stop = ownership.columns[owner]
-        width = part["coef"].shape[-1]
-        if width != stop - start:
-            raise StoreFormatError(
-                f"{url} has coefficients for {width} columns, but {ownership.describe(owner)}, "
-                f"needs {stop - start}: the store was changed; save the model again"
-            )
         by_party[owner] = part
         urls[owner] = url
 
@@ -162,4 +197,4 @@ def _decode_slices(
             f"the slice of {', and that of '.join(missing)}, is missing: give load_model the "
             f"slices of {join_reprs(ownership.columns)}"
         )
-    return ownership, by_party
+    return ownership, {urls[owner]: by_party[owner] for owner in ownership.columns}

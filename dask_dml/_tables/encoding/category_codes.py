@@ -50,6 +50,7 @@ from dask_dml._partitions.values.dtypes import (
     type_of,
 )
 from dask_dml._partitions.values.parse_warnings import warn_of_columns
+from dask_dml._storage.parties.federated_dataset import OwnedDataset
 from dask_dml._tables.encoding.encoders import FEW_ROWS, NamedBlock
 from dask_dml._utils.objects import index_by_value
 from dask_dml.errors import DataError
@@ -369,26 +370,37 @@ class FrameCategories:
         table = get_table_meta(dataset)
         names = list(table.columns)
         encoded = view_all_rows(dataset) if dataset.parties is None else copy(dataset)
-        X = encoded.X
-        dtypes = [dtype for dtype in table.dtypes if isinstance(dtype, pd.CategoricalDtype)]
-        encode = snapshot_function(partial(self._encode_block, names, dtypes))
-        chunks = (X.chunks[0], (len(names),))
-        meta = np.empty((0, 0))
         vars(encoded).update(
-            # `encode` may be a Delayed, which Dask resolves only if it is an argument.
-            _matrix=da.map_blocks(call, encode, X, chunks=chunks, meta=meta),
+            _matrix=self._encode_columns(encoded.X, table, np.arange(len(names))),
             feature_names=names,
             grid=BlockGrid(dataset.grid.row_chunks, (len(names),)),
         )
+        if isinstance(encoded, OwnedDataset):
+            pairs = zip(dataset.parts, dataset._locate_parts(), strict=True)
+            parts = (self._encode_columns(part, table, columns) for part, columns in pairs)
+            vars(encoded).update(parts=tuple(parts))
         return encoded
 
-    def _encode_block(
-        self, names: Sequence[str], dtypes: Sequence[pd.CategoricalDtype], block: CategoricalBlock
-    ) -> NDArray[np.float64]:
+    def _encode_columns(self, X: da.Array, table: pd.DataFrame, columns: NDArray[Any]) -> da.Array:
+        """Lazily encode an array that holds these columns of a dataset's `get_table_meta`."""
+        own_table = table.iloc[:, columns]
+        if not any(dtype == "category" for dtype in own_table.dtypes):
+            return X
+        own_names = {
+            j: self.names[column] for j, column in enumerate(columns) if column in self.names
+        }
+        encode = snapshot_function(partial(FrameCategories(own_names)._encode_block, own_table))
+        chunks = (X.chunks[0], (len(columns),))
+        # `encode` may be a Delayed, which Dask resolves only if it is an argument.
+        encoded: da.Array = da.map_blocks(call, encode, X, chunks=chunks, meta=np.empty((0, 0)))
+        return encoded
+
+    def _encode_block(self, meta: pd.DataFrame, block: CategoricalBlock) -> NDArray[np.float64]:
         """Convert a dataset's block to floats, with our category codes in place of its own."""
+        dtypes = meta.dtypes.iloc[block.numbers.shape[1] :]
         categoricals = [
             pd.Categorical.from_codes(codes, dtype=dtype)
             for codes, dtype in zip(block.codes.T, dtypes, strict=True)
         ]
         table = pd.DataFrame(dict(enumerate([*block.numbers.T, *categoricals])))
-        return np.asarray(self.encode(table.set_axis(list(names), axis=1)), np.float64)
+        return np.asarray(self.encode(table.set_axis(meta.columns, axis=1)), np.float64)

@@ -6,7 +6,7 @@ import sklearn.linear_model
 from support.regions import FEATURES, MATCHED, PARTIES, REGIONS, open_regions, write_region
 
 import dask_dml as dml
-from dask_dml.ensemble import HistGradientBoostingClassifier
+from dask_dml.ensemble import RandomForestClassifier
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.linear_model import Ridge
 from dask_dml.model_selection import train_test_split
@@ -54,9 +54,9 @@ def test_a_region_that_differs_is_named(folder, options, message):
         open_regions(folder)
 
 
-def test_trees_are_refused(folder):
-    with pytest.raises(IncompatibleError, match=r"north_bank.* use a linear model"):
-        HistGradientBoostingClassifier().fit(open_regions(folder))
+def test_a_forest_is_refused(folder):
+    with pytest.raises(IncompatibleError, match=r"north_bank.* use HistGradientBoostingClassifier"):
+        RandomForestClassifier().fit(open_regions(folder))
 
 
 def test_a_store_that_is_listed_twice_is_refused(folder):

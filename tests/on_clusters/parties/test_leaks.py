@@ -55,6 +55,7 @@ from support.leaks import (
 )
 from support.spies import spill_everything
 from support.tiers import soak
+from support.tree_parties import assert_same_trees, disturb_a_tree
 from support.tripwire import FEATURES
 
 import dask_dml as dml
@@ -738,6 +739,38 @@ def test_a_disturbed_prediction_leaks_no_rows(watched, federation, name, disturb
     watched.assert_no_leak(federation, COPIED, marks=mark_intermediate_values(federation, model))
     watched.assert_no_leak(federation, COPIED, COMPUTED, marks=mark_outputs(federation, model))
     assert_close(result, apply(model, federation).compute())
+
+
+@pytest.mark.each_value
+@pytest.mark.parametrize("disturb", [kill, replace_all, replicate_and_kill, join])
+@parametrize(
+    ("federation", "party"),
+    [
+        ("vertical", "bank"),
+        ("vertical mixed", "clinic"),
+        ("vertical with a bare target", "shop"),
+    ],
+)
+@pytest.mark.slow
+def test_a_disturbed_tree_leaks_nothing_and_does_not_change(
+    watched, federation, monkeypatch, party, disturb
+):
+    expected = fit(HistGradientBoostingRegressor(max_iter=4, max_leaf_nodes=8), federation)
+    with watched.watch() as client:
+        calls = disturb_a_tree(monkeypatch, partial(disturb, watched, client, party))
+        model = fit(clone(expected), federation)
+        model_score = score(model, federation)
+        watched.restore()
+    assert calls
+    binner = model._ensemble.binner
+    names = np.repeat(model.feature_names_in_[binner.columns], np.diff(binner.starts))
+    thresholds = [
+        mark_values("thresholds", owner, binner.edges[names == column])
+        for owner, column in COLUMN_OF.items()
+    ]
+    watched.assert_no_leak(federation, COPIED, marks=thresholds)
+    assert_same_trees(model, expected)
+    assert model_score == pytest.approx(score(expected, federation))
 
 
 # -- a whole study --------------------------------------------------------------------------------

@@ -9,12 +9,24 @@ import pytest
 import sklearn.linear_model
 import sklearn.metrics
 from distributed import Client
+from sklearn.base import clone
 from support.clusters import start_cluster
 from support.leaks import WatchedCluster, mark_values
-from support.regions import FEATURES, MATCHED, PARTIES, REGIONS, open_regions, write_region
+from support.regions import (
+    CUSTOMERS,
+    FEATURES,
+    MATCHED,
+    PARTIES,
+    REGIONS,
+    open_regions,
+    write_region,
+)
 from support.spies import ANY_WORKER
+from support.tree_parties import assert_same_trees, disturb_a_tree
 
 import dask_dml as dml
+from dask_dml.ensemble import HistGradientBoostingClassifier
+from dask_dml.errors import DataWarning
 from dask_dml.linear_model import LogisticRegression, Ridge
 from dask_dml.metrics import evaluate
 from dask_dml.model_selection import train_test_split
@@ -74,6 +86,29 @@ def test_a_killed_worker_does_not_change_the_model(watched, folder, on_round, pa
         model = LogisticRegression(callbacks=[killing]).fit(open_regions(folder))
     assert "worker-lost" in set(model.faults_["kind"])
     np.testing.assert_array_equal(model.coef_, expected.coef_)
+
+
+@pytest.mark.parametrize("party", ["north_insurer", "south_bank"])
+def test_trees_are_the_pooled_ones_despite_a_kill_and_need_no_foreign_value(
+    watched, folder, monkeypatch, party
+):
+    model = HistGradientBoostingClassifier(max_iter=4, max_leaf_nodes=8)
+    pooled = clone(model).fit(open_regions(folder, has_owners=False))
+    with watched.watch():
+        (nanny,) = watched.list_nannies(party)
+        disturb_a_tree(monkeypatch, lambda: os.kill(nanny.pid, signal.SIGKILL))
+        dataset = open_regions(folder)
+        with pytest.warns(DataWarning, match="discloses the target"):
+            probabilities = model.fit(dataset).predict_proba(dataset).compute()
+    assert "worker-lost" in set(model.faults_["kind"])
+    assert_same_trees(model, pooled)
+    np.testing.assert_array_equal(probabilities, pooled.predict_proba(MATCHED))
+    marks = [
+        mark_values("features", f"{region}_{kind}", CUSTOMERS[column][rows])
+        for region, rows in REGIONS.items()
+        for kind, column in (("bank", "debt"), ("insurer", "claims"))
+    ]
+    assert not watched.list_sightings(marks)
 
 
 def test_no_row_reaches_another_region_even_if_dask_copies_every_result(watched, folder):
