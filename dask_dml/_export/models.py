@@ -225,6 +225,7 @@ def _finish_trees(model: BaseEstimator, scores: Sequence[Expression]) -> GraphOu
 
 def _score_trees(model: TreeEstimator, features: StepFeatures) -> list[Expression]:
     """Add up the trees in the same order as `predict`, so that ties between classes stay ties."""
+    model._check_whole("be exported")
     if model._has_offset:
         raise CannotExportError(
             "it was fitted with an offset. For a rate, fit y / exposure with "

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import ExitStack, closing
 from dataclasses import fields, replace
 from functools import partial
@@ -171,7 +171,7 @@ class TreeEstimator(RunParameters, Estimator):
     _max_iter_name: ClassVar[str] = "max_iter"
     _equal_width_fraction: ClassVar[float] = 0.0  # see `Binner.learn`
     _has_offset = False  # whether the model was fitted with an offset
-    _party_features: Sequence[NDArray[np.intp]] = ()  # by party of `_ownership`
+    _party_features = tuple[NDArray[np.intp], ...]()  # by party of `_ownership`
     _slicing = TreeSlicing
 
     def _get_loss(self) -> Loss:
@@ -186,7 +186,7 @@ class TreeEstimator(RunParameters, Estimator):
     @property
     def feature_importances_(self) -> Array:
         """Each feature's fraction of the total gain of all splits, shape (p,)."""
-        self._check_whole("tell importances")
+        check_is_fitted(self)
         return compute_feature_importances(self._ensemble)
 
     @property
@@ -247,7 +247,7 @@ class TreeEstimator(RunParameters, Estimator):
         super()._restore(state)
         if self._slice_owner is not None:
             return
-        self._party_features = state.get("party_features", [])
+        self._party_features = tuple(state.get("party_features", ()))
         # `_state` has narrowed the dtypes. An empty `Trees` has the ones that the kernels need.
         trees = {
             name: state["trees"][name].astype(empty.dtype)
@@ -358,7 +358,7 @@ class TreeEstimator(RunParameters, Estimator):
         dataset = rows.pinned_columns
         self._ownership = None if dataset is None else rows.container.record_ownership(run_id)
         self._slice_owner = None
-        self._party_features = [] if dataset is None else dataset._locate_parts()
+        self._party_features = () if dataset is None else tuple(dataset._locate_parts())
 
     def _check_columns(self, rows: Rows, table: object, previous: Ensemble | None) -> None:
         """Find the categorical features, or in a warm start check that they are the same."""
@@ -417,6 +417,8 @@ class TreeEstimator(RunParameters, Estimator):
 
     def _get_warm_start_ensemble(self) -> Ensemble | None:
         """Return the previously fitted ensemble if this fit is a warm start, and otherwise None."""
+        if self.warm_start and self._slice_owner is not None:
+            self._check_whole("start warm")
         if not (self.warm_start and hasattr(self, "_ensemble")):
             return None
         if self.n_iter_ > self._max_iter:

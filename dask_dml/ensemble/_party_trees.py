@@ -229,7 +229,7 @@ class _SumGradients(Phase):
 
     layout: BinLayout | None
     scales: NDArray[Any]  # the `GradientScale` of each node's tree
-    dtype: DTypeLike
+    dtype: np.dtype[Any]
 
     def __call__(
         self, block: int, bins: BlockMatrix, lists: NDArray[np.int32] | None
@@ -302,7 +302,7 @@ class InPhases(QueryWrapper[Any]):
     def sums_phase(self, column_block: int) -> _SumGradients:
         query = self.inner
         if isinstance(query, StartTrees):
-            return _SumGradients(layout=None, scales=np.empty(0), dtype=np.int32)
+            return _SumGradients(layout=None, scales=np.empty(0), dtype=np.dtype(np.int32))
         layout = self.binners.layouts[column_block]
         return _SumGradients(layout, query.scales[query.nodes[:, 1]], query.dtype)
 

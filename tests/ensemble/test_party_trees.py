@@ -239,6 +239,9 @@ def test_a_slice_has_only_its_own_thresholds_and_all_restore_the_model(model, ne
             assert (name in text) == (party == other)
         assert ("east" in text) == ("yes" in text) == (party == "bank")
         alone = dml.load_model(store)
+        assert alone._repr_html_()
+        with pytest.raises(IncompatibleError, match="cannot be exported"):
+            dml.export(alone, tmp_path / "model.onnx")
         assert list(alone.feature_names_in_) == COLUMNS[party]
         with pytest.raises(IncompatibleError, match=f"slice of party '{party}'.*cannot predict"):
             alone.predict(NEW)

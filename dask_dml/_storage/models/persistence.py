@@ -657,7 +657,7 @@ class Storable(BaseEstimator):
 
     @property
     def owner_columns_(self) -> dict[str, tuple[int, int]]:
-        """The column range (start, stop) of each party. Only set by a fit on an `OwnedDataset`."""
+        """Each party's range (start, stop) in the features of the `OwnedDataset` of the fit."""
         if self._ownership is None:
             raise AttributeError(
                 f"{type(self).__name__} has owner_columns_ after a fit of the columns of several "
