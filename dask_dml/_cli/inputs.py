@@ -14,9 +14,9 @@ from dask_dml._cli.common import (
     get_option,
 )
 from dask_dml._partitions.collections.compute import compute
+from dask_dml._partitions.values.filters import RowFilter, parse_filters
 from dask_dml._storage.parties.federated_dataset import OwnedDataset
 from dask_dml._storage.zarr.dataset import Dataset
-from dask_dml._tables.readers.filters import RowFilter, parse_filters
 from dask_dml._tables.readers.read_frame import (
     OpenedTable,
     are_table_files,

@@ -39,7 +39,9 @@ _FILE = click.Path(exists=True, dir_okay=False, resolve_path=True, path_type=Pat
 def study_command() -> None:
     """Train across organizations that share only masked sums (experimental)."""
     if find_spec("nacl") is None or find_spec("nats") is None:
-        raise ImportError("a study needs the extra 'study': pip install pynacl 'nats-py>=2.17'")
+        raise ImportError(
+            "a study needs the extra 'study': pip install aiohttp pynacl 'nats-py>=2.17'"
+        )
 
 
 def _site_options(command: Command) -> Command:
@@ -53,7 +55,7 @@ def _site_options(command: Command) -> Command:
         "--min-rows",
         type=click.IntRange(min=MIN_GROUP_ROWS),
         default=Policy.min_rows,
-        help="Fewest rows of a site in a selection, category or class.",
+        help="Fewest rows of a site that selections, a column or a class may set apart.",
     )
     add_timeout = click.option(
         "--timeout",

@@ -26,7 +26,7 @@ from dask_dml.errors import IncompatibleError
 A = TypeVar("A", bound=Summable)
 
 # The default for ``reads``: a query or step needs every field of the block.
-EVERYTHING = frozenset({"X", "y", "sample_weight", "kept"})
+EVERYTHING: frozenset[str] = frozenset({"X", "y", "sample_weight", "kept"})
 
 
 class StaleBlockError(RuntimeError):

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Literal, overload
 
 from dask_dml._faults.scope import current_policy
-from dask_dml._partitions.collections.base_dataset import BaseDataset
+from dask_dml._partitions.collections.base_dataset import BaseDataset, Parties
 from dask_dml._storage.parties.federated_dataset import OwnedDataset
 from dask_dml._storage.zarr.dataset import Dataset, open_single_dataset
 from dask_dml._utils.paths import check_options, without_secrets
 from dask_dml.errors import IncompatibleError
 
 if TYPE_CHECKING:
+    from dask_dml._partitions.blocks.parties.results import Placement
     from dask_dml._storage.parties.federated_dataset import JoinedRows
 
 
@@ -185,8 +187,15 @@ def open_dataset(
         reader = pinned_site(owners, current_client(), current_policy())
     stores = dict(zip(owners, store, strict=True))
     if join == "rows":
-        return join_rows(stores, reader, storage_options)
-    return join_stores(stores, key, target, reader, storage_options=storage_options)
+        return replace(join_rows(stores, reader, storage_options), _place=_place_parties)
+    joined = join_stores(stores, key, target, reader, storage_options=storage_options)
+    return replace(joined, _place=_place_parties)
+
+
+def _place_parties(parties: Parties) -> Placement:
+    from dask_dml._runtime.runtime import default_runtime
+
+    return default_runtime().place(parties)
 
 
 def _open_regions(regions: Sequence[Any]) -> OwnedDataset:

@@ -13,7 +13,7 @@ import numpy as np
 
 from dask_dml._distributed.tasks import new_run_id
 from dask_dml._engine.executor import Executor
-from dask_dml._engine.query import Block, Query, Step
+from dask_dml._engine.query import EVERYTHING, Block, Query, Step
 from dask_dml._numerics.matrix.grid_counts import GridCounts
 from dask_dml._numerics.matrix.operations import BlockMatrix, Csr
 from dask_dml._numerics.matrix.statistics import (
@@ -37,6 +37,7 @@ _CENTER_ROWS = 101  # A center need only be near the median.
 class _Sum(Query[Any]):
     function: Callable[[Block], object]
     block_parties: Sequence[str]
+    reads: frozenset[str] = EVERYTHING
 
     is_aggregate = True
     label = "party-sums"
@@ -82,6 +83,7 @@ class PartySums:
     """
 
     executor: Executor
+    reads: frozenset[str] = EVERYTHING  # the fields of a block that the sums need
 
     def keep(self, function: Callable[[Block], object]) -> None:
         """Keep a value with each block at its party, as ``block.kept[KEPT]`` for later sums."""
@@ -89,12 +91,12 @@ class PartySums:
 
     def by_party(self, function: Callable[[Block], T]) -> dict[str, T]:
         """Return each party's sum."""
-        query = SumByParty(function, self.executor.source.columns.block_parties)
+        query = SumByParty(function, self.executor.source.columns.block_parties, self.reads)
         return dict(self.executor.run_round(query).total)
 
     def total(self, function: Callable[[Block], T]) -> T:
         """Return the sum of all parties."""
-        query = _Sum(function, self.executor.source.columns.block_parties)
+        query = _Sum(function, self.executor.source.columns.block_parties, self.reads)
         total: T = self.executor.run_round(query).total
         return total
 

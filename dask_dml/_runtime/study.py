@@ -5,7 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
-from typing import Protocol
+from typing import Literal, Protocol
+
+import numpy as np
+from numpy.typing import NDArray
 
 from dask_dml._engine.executor import Executor
 from dask_dml._partitions.blocks.block_source import Source
@@ -22,6 +25,12 @@ class StudySite(PartyAccess, Protocol):
 
     def require_histograms(self, operation: str) -> None:
         """Raise IncompatibleError unless all sites allow totals that can describe single rows."""
+
+    def explain_refusal(self, permission: Literal["histograms", "per-party"]) -> str:
+        """Say who does not give a permission, or return "" if all do."""
+
+    def find_refused_features(self, executor: Executor) -> NDArray[np.bool_]:
+        """Return a mask of the features, and last the target, of which no totals are allowed."""
 
 
 _current: ContextVar[StudySite | None] = ContextVar("study_site", default=None)

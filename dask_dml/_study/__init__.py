@@ -7,5 +7,6 @@ To review what can leave a site, read in this order:
 3. `masks` turns sums into shares.
 4. `answers` declares how each field of an answer goes through the exit, and `stores` does so for
    the description of a store.
-5. `site` and `executor` connect these to the rest of the package.
+5. `disclosure` refuses selections, weights and columns whose totals would reveal too much.
+6. `site` and `executor` connect these to the rest of the package.
 """

@@ -9,7 +9,6 @@ from functools import cached_property
 from numbers import Real
 from typing import Any, NoReturn
 
-import dask.array as da
 import numpy as np
 from sklearn.base import BaseEstimator
 
@@ -20,15 +19,14 @@ from dask_dml._engine.query import A, Block, Query, ShardResult, Step
 from dask_dml._faults.fault_events import FaultEvent
 from dask_dml._faults.scope import current_owner
 from dask_dml._partitions.blocks.block_source import DaskSource, Source
-from dask_dml._partitions.collections.compute import compute
 from dask_dml._runtime.party_sums import SumByParty
 from dask_dml._study.answers import Pool
+from dask_dml._study.disclosure import CountValues, DisclosureRules, ValueCounts
 from dask_dml._study.exit import Exit, Topic
 from dask_dml._study.stores import pretending
 from dask_dml._utils.objects import without_keys
 from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml.ensemble._block_state import HistogramQuery
-from dask_dml.errors import IncompatibleError
 
 
 def count_by_party(parties: Iterable[str], row_chunks: Iterable[int]) -> dict[str, int]:
@@ -62,16 +60,6 @@ def _spell(value: object) -> str:
     return value if isinstance(value, str) else type(value).__name__
 
 
-def require_weighted_rows(exit: Exit, sample_weight: da.Array) -> None:
-    """Apply ``--min-rows`` to this site's weights, since zeros select rows too."""
-    (n_rows,) = compute((sample_weight != 0).sum())
-    if n_rows < exit.policy.min_rows:
-        raise IncompatibleError(
-            f"sample_weight is 0 for all but {n_rows} of the rows of this site, whose --min-rows "
-            f"is {exit.policy.min_rows}: give more rows a weight, or select none of this site's"
-        )
-
-
 class StudyExecutor(Executor):
     """Answers each query for the rows of all sites, all of which must ask it at the same time.
 
@@ -83,6 +71,7 @@ class StudyExecutor(Executor):
         self,
         source: DaskSource,
         exit: Exit,
+        rules: DisclosureRules,
         make_pool: Callable[[Topic], Pool],
         open_own: Callable[[Source], Executor],
     ) -> None:
@@ -91,15 +80,16 @@ class StudyExecutor(Executor):
         self._make_pool = make_pool
         block_parties = source.columns.block_parties
         self._n_rows = count_by_party(block_parties, source.row_chunks)
-        exit.check(Topic("", self._n_rows))
+        self._rules = rules
+        self._are_columns_checked = False
+        rules.use_rows(self._n_rows)
         has_rows = exit.party in self._n_rows
         self._party = exit.party if has_rows else block_parties[0]
         self._first_block = block_parties.index(self._party)
         self._reading = nullcontext if has_rows else pretending
         blocks = _PartyBlocks.of(source, self._party)
-        if has_rows and blocks.sample_weight is not None:
-            with exit.failing_together():
-                require_weighted_rows(exit, blocks.sample_weight)
+        if blocks.sample_weight is not None:
+            rules.use_weights(blocks.sample_weight if has_rows else None, blocks.y)
         self.inner = open_own(blocks) if has_rows else LocalExecutor(blocks)
 
     def run_round(self, query: Query[A], round: int = -1) -> RoundResult[A]:
@@ -108,6 +98,9 @@ class StudyExecutor(Executor):
         pool = self._make_pool(make_topic(step, self._n_rows))
         if query.is_collective or query.needed_blocks() is not None:
             raise pool.refuse("the answers of single blocks")
+        if "X" in query.reads and not self._are_columns_checked:
+            self._rules.use_columns(self.source.feature_names, self.count_values())
+            self._are_columns_checked = True
         watch = Stopwatch()
         with self._exit.failing_together():
             with self._reading():
@@ -123,6 +116,11 @@ class StudyExecutor(Executor):
         if isinstance(total, DataSummary):
             total = replace(total, row_chunks=self.source.row_chunks)
         return replace(own, total=query.finish(total), seconds=watch.seconds, passes=query.share)
+
+    def count_values(self) -> list[ValueCounts]:
+        """Describe this site's own columns."""
+        with self._exit.failing_together(), self._reading():
+            return list(self.inner.run_round(CountValues(self._exit.policy.min_rows)).total)
 
     def derive(self, step: Step) -> None:
         with self._reading():

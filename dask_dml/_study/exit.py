@@ -10,28 +10,38 @@ from __future__ import annotations
 import hashlib
 import json
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from itertools import pairwise, starmap
 from typing import IO, Any, Literal, TypedDict, TypeVar
 
+import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml._study.link import VIEW_BYTES, Link, derive_key, malformed
-from dask_dml._study.masks import ShareFormat
+from dask_dml._partitions.blocks.parties.access import MIN_GROUP_ROWS
+from dask_dml._study.link import VIEW_BYTES, Link, Outgoing, derive_key, malformed
+from dask_dml._study.masks import ShareFormat, add_slices, count_total_bytes
 from dask_dml._study.policy import PERMISSIONS, Permission, Policy
+from dask_dml._utils.batches import even_edges
+from dask_dml._utils.hashing import hash_value
 from dask_dml._utils.objects import join_reprs
 from dask_dml.errors import IncompatibleError, StudyError
 
 T = TypeVar("T")
-Published = Literal["terms", "description of the store", "class counts", "rounded ranges", "end"]
+Published = Literal[
+    "terms", "description of the store", "class counts", "number of rows", "rounded ranges", "end"
+]
 
 _MAX_JSON_BYTES = 2**24
 # A message begins with its sender's view, and a hash of its kind and topic.
 _STEP_BYTES = 16
 _PREFIX_BYTES = VIEW_BYTES + _STEP_BYTES
 _FAILED = b"failed"
+# Each site adds one slice of a larger share. That takes one more exchange, and far less traffic.
+_SLICED_BYTES = 2**15
+_FINGERPRINT_DIGITS = 12  # hexadecimal ones, which leave room for a sum in 64 bits
 _LOCKSTEP_ADVICE = (
     "All sites must make the same calls: give each split and search a random_state, and let "
     "nothing depend on the site. In a fit, rounding can also cause this, if tol is very small"
@@ -64,6 +74,11 @@ def expect(condition: object) -> None:
     """Reject a received value. Use this in a function that `Exit.publish` parses with."""
     if not condition:
         raise ValueError
+
+
+def fingerprint(value: object) -> int:
+    """Return a hash whose sum over all sites tells whether they have the same value."""
+    return int(hash_value(value)[:_FINGERPRINT_DIGITS], base=16)
 
 
 class Exit:
@@ -130,13 +145,21 @@ class Exit:
             self._write_log(sent="nothing", about=purpose, refused=permission)
             raise IncompatibleError(f"{purpose} {refusal}")
 
+    def require_own(self, permission: Permission, problem: str) -> None:
+        """Raise IncompatibleError unless this site gives a permission. Only it sees the error."""
+        self.needed.add(permission)
+        if permission not in self.policy.allows:
+            raise IncompatibleError(f"{problem}, or pass --allow {permission}")
+
     def require_rows(self, party: str, n_rows: int) -> None:
-        """Raise IncompatibleError if a selection has too few of a party's rows."""
-        min_rows = self._policies[party].min_rows
-        if n_rows < min_rows:
+        """Refuse a selection whose size alone tells all sites that it has too few rows."""
+        policy = self._policies[party]
+        if n_rows < policy.min_rows:
+            self.needed.add("resampling")
+        if n_rows < (MIN_GROUP_ROWS if "resampling" in policy.allows else policy.min_rows):
             raise IncompatibleError(
                 f"the selection has only {n_rows} rows of party {party!r}, whose --min-rows is "
-                f"{min_rows}: use a larger test_size or fewer folds"
+                f"{policy.min_rows}: use a larger test_size or fewer folds"
             )
 
     def check(self, topic: Topic) -> None:
@@ -156,6 +179,23 @@ class Exit:
         ``form`` says what the arrays mean. It is not sent, but masks cancel only if all agree.
         """
         self.check(topic)
+        kind = "masked sums" if len(topic.n_rows) > 1 else "sums of one party"
+        return self._add(topic, kind, arrays, form)
+
+    def compare(self, subject: str, *arrays: NDArray[Any]) -> list[NDArray[Any]]:
+        """Return the masked sums of flags or fingerprints, which describe sites and not rows."""
+        integers = [array.astype(np.int64) for array in arrays]
+        return self._add(self.make_topic(subject), "masked checks", integers, form="")
+
+    def is_unanimous(self, subject: str, value: object) -> bool:
+        """Whether all sites have the same value."""
+        own = fingerprint(value)
+        (total,) = self.compare(subject, np.array(own))
+        return bool(total == len(self.parties) * own)
+
+    def _add(
+        self, topic: Topic, kind: str, arrays: Sequence[NDArray[Any]], form: str
+    ) -> list[NDArray[Any]]:
         share_format = ShareFormat(arrays)
         share = b""
         if self.party in topic.n_rows:
@@ -167,16 +207,41 @@ class Exit:
                 added=[seeds[party] for party in topic.n_rows if party > self.party],
                 subtracted=[seeds[party] for party in topic.n_rows if party < self.party],
             )
-        kind = "masked sums" if len(topic.n_rows) > 1 else "sums of one party"
+        n_bytes = share_format.n_bytes
         n_values = sum(array.size for array in arrays)
-        shares = self._exchange(topic, kind, share, share_format.n_bytes, n_values=n_values)
-        for party, theirs in shares.items():
-            if len(theirs) != share_format.n_bytes:
-                raise self._fail(malformed(party, f"its share of {topic.name} has another size"))
-        totals = share_format.add(shares.values())
+        if n_bytes > _SLICED_BYTES and len(topic.n_rows) > 2:
+            edges = even_edges(n_bytes, len(topic.n_rows))
+            totals = share_format.add(self._add_slices(topic, kind, share, edges), edges)
+        else:
+            shares = self._exchange(topic, kind, share, n_bytes, n_values=n_values)
+            self._check_sizes(topic, shares, dict.fromkeys(shares, n_bytes))
+            totals = share_format.add(shares.values())
         if totals is None:
             raise self.reject_total(topic)
         return totals
+
+    def _add_slices(
+        self, topic: Topic, kind: str, share: bytes, edges: Sequence[int]
+    ) -> Iterable[bytes]:
+        """Have each of the topic's parties add one slice of all shares, and return their totals."""
+        spans = dict(zip(topic.n_rows, starmap(slice, pairwise(edges)), strict=True))
+        sizes = {party: span.stop - span.start for party, span in spans.items()}
+        own_bytes = sizes.get(self.party, 0)
+        sent = {party: share[spans.get(party, slice(0))] for party in self.parties}
+        slices = self._exchange(topic, kind, sent, own_bytes)
+        self._check_sizes(topic, slices, dict.fromkeys(slices, own_bytes))
+        total = add_slices(list(slices.values())) if share else b""
+        sizes = {party: count_total_bytes(size) for party, size in sizes.items()}
+        totals = self._exchange(topic, "a slice of the total", total, max(sizes.values()))
+        self._check_sizes(topic, totals, sizes)
+        return totals.values()
+
+    def _check_sizes(
+        self, topic: Topic, bodies: Mapping[str, bytes], sizes: Mapping[str, int]
+    ) -> None:
+        for party, body in bodies.items():
+            if len(body) != sizes[party]:
+                raise self._fail(malformed(party, f"its share of {topic.name} has another size"))
 
     def reject_total(self, topic: Topic) -> Exception:
         """End the study, and return the error for a total that no real rows could give."""
@@ -216,22 +281,26 @@ class Exit:
             raise
 
     def _exchange(
-        self, topic: Topic, kind: str, body: bytes, max_bytes: int, **details: object
+        self, topic: Topic, kind: str, body: Outgoing, max_bytes: int, **details: object
     ) -> dict[str, bytes]:
         if self._failure is not None:  # The script has caught it.
             raise StudyError(
                 f"the study cannot go on after an error that not all sites had: {self._failure}"
             )
-        if body:
+        if n_bytes := len(body) if isinstance(body, bytes) else sum(map(len, body.values())):
             self.n_messages[kind] += 1
             rows = {party: n_rows for party, n_rows in topic.n_rows.items() if n_rows}
-            self._write_log(sent=kind, about=topic.name, rows=rows, n_bytes=len(body), **details)
+            self._write_log(sent=kind, about=topic.name, rows=rows, n_bytes=n_bytes, **details)
         # Rosters are compared in the terms, so those must get through even if they differ.
         label = kind if kind == "terms" else f"{kind} {topic}"
         step = hashlib.blake2b(label.encode(), digest_size=_STEP_BYTES).digest()
         view = self._link.view
         prefix = view + step
-        messages = self._link.exchange(prefix + body, _PREFIX_BYTES + max_bytes)
+        if isinstance(body, bytes):
+            messages = self._link.exchange(prefix + body, _PREFIX_BYTES + max_bytes)
+        else:
+            each_own = {party: prefix + own for party, own in body.items()}
+            messages = self._link.exchange(each_own, _PREFIX_BYTES + max_bytes)
         if failed := [party for party, message in messages.items() if message == _FAILED]:
             problem = f"party {join_reprs(failed)} has failed or refused at {topic.name}"
             raise self._fail(StudyError(f"{problem}, and only its own output says why"))

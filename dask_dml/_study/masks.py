@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from io import BytesIO
+from itertools import repeat
 from typing import Any
 
 import numpy as np
@@ -28,8 +29,9 @@ _FLOAT_BYTES = 32
 _ONE = 2**128
 _FLOAT_BIAS = 2 ** (8 * _FLOAT_BYTES - 1)
 MAX_FLOAT = 2.0**112  # This leaves room for the sum of 32,768 parties.
-# An integer gets two more bytes, so that a sum which overflows cannot carry into its neighbor.
-_HIGH_BIAS = 2**15
+# An integer gets one more byte, so that a sum which overflows cannot carry into its neighbor.
+_HIGH_BIAS = 2**7
+_CARRY_BYTES = 2  # that the sum of all parties' slices may have more than one slice
 # These highest bytes of a sum are 0 if the masks have cancelled.
 _CHECK_BYTES = 8
 
@@ -61,9 +63,15 @@ class ShareFormat:
         plain = _to_integer(b"".join(map(_encode, arrays))) - self._bias
         return self._wrap(plain + self._draw(added) - self._draw(subtracted))
 
-    def add(self, shares: Iterable[bytes]) -> list[NDArray[Any]] | None:
-        """Return the sums of the arrays, or None if masks do not cancel or integers overflow."""
-        total = self._wrap(sum(map(_to_integer, shares), self._bias))
+    def add(
+        self, shares: Iterable[bytes], starts: Iterable[int] | None = None
+    ) -> list[NDArray[Any]] | None:
+        """Return the sums of the arrays, or None if masks do not cancel or integers overflow.
+
+        In place of shares, these may be the results of `add_slices`, and where each slice starts.
+        """
+        terms = zip(shares, repeat(0) if starts is None else starts, strict=False)
+        total = self._wrap(sum((_to_integer(each) << 8 * at for each, at in terms), self._bias))
         if any(total[-_CHECK_BYTES:]):
             return None
         digits = BytesIO(total)
@@ -79,12 +87,22 @@ class ShareFormat:
         return (integer & ((1 << 8 * self.n_bytes) - 1)).to_bytes(self.n_bytes, "little")
 
 
+def add_slices(slices: Sequence[bytes]) -> bytes:
+    """Add up the same slice of all shares, with its carry."""
+    return sum(map(_to_integer, slices)).to_bytes(count_total_bytes(len(slices[0])), "little")
+
+
+def count_total_bytes(slice_bytes: int) -> int:
+    """Return the length of a result of `add_slices`."""
+    return slice_bytes + _CARRY_BYTES
+
+
 def _to_integer(content: bytes) -> int:
     return int.from_bytes(content, "little")
 
 
 def _widen(integer: np.dtype[Any]) -> np.dtype[Any]:
-    return np.dtype([("low", integer.newbyteorder("<")), ("high", "<u2")])
+    return np.dtype([("low", integer.newbyteorder("<")), ("high", "u1")])
 
 
 def _encode(values: NDArray[Any]) -> bytes:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal, get_args
 
-Permission = Literal["histograms", "per-party", "rare-categories"]
+Permission = Literal["histograms", "per-party", "rare-categories", "resampling"]
 LOG_NAME = "study-log.jsonl"
 PERMISSIONS: tuple[Permission, ...] = get_args(Permission)
 

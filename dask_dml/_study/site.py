@@ -5,8 +5,9 @@ from __future__ import annotations
 import hashlib
 import math
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
+from dataclasses import dataclass, replace
 from pathlib import Path
 from types import ModuleType
 from typing import Any, cast
@@ -21,19 +22,21 @@ from dask_dml._partitions.blocks.block_source import DaskSource, Source
 from dask_dml._partitions.blocks.parties.results import PartyArray, SummedRows
 from dask_dml._partitions.collections.chunking import split_evenly
 from dask_dml._partitions.collections.compute import compute
+from dask_dml._partitions.values.filters import RowFilter
 from dask_dml._runtime.study import get_site, running_at
 from dask_dml._storage.parties.federated_dataset import JoinedRows
 from dask_dml._storage.parties.join import PartyReader, join_rows
 from dask_dml._storage.zarr.dataset import Dataset, list_classes, open_party_dataset
 from dask_dml._study.answers import Pool
+from dask_dml._study.disclosure import DisclosureRules, list_local_columns
 from dask_dml._study.executor import (
     StudyExecutor,
     count_by_party,
     make_topic,
-    require_weighted_rows,
 )
 from dask_dml._study.exit import Exit, Topic, expect
 from dask_dml._study.link import WRONG_THREAD, Link
+from dask_dml._study.policy import Permission
 from dask_dml._study.roster import Roster
 from dask_dml._study.stores import exchange_stores, pretending, require_rare
 from dask_dml._transport.nats import BrokerConnection
@@ -45,6 +48,9 @@ from dask_dml.model_selection._party_splits import count_labels, deal_turns
 # How long a site stays for those that may lack its last message, after success and after failure.
 _FAREWELL_S = 60.0
 _ABORT_S = 3.0
+_TWIN_S = 1.0  # see `Link.meet`
+# On a slow uplink, a ping waits behind a fragment for each other site.
+_PING_S = 20
 
 
 @contextmanager
@@ -56,11 +62,13 @@ def connect(link: Link, roster: Roster, timeout_s: float) -> Iterator[None]:
         lambda message: link.receive(message.subject, message.data),
         tls=roster.make_tls_context(),
         setting="`broker` and `ca` in the roster",
+        patience_s=timeout_s,
+        ping_s=_PING_S,
     )
     patience_s = _ABORT_S
     with closing(connection):
         try:
-            link.meet(connection.publish)
+            link.meet(connection.publish, _TWIN_S)
             yield
             patience_s = min(_FAREWELL_S, timeout_s)
         finally:
@@ -110,11 +118,21 @@ class Site(PartyReader):
         self.exit = exit
         if len(exit.parties) == 2:
             exit.require("per-party", "a study of two, in which each can subtract its own sums,")
-        self._stores, self._rare_classes = exchange_stores(exit, store)
+        self._stores, secrets = exchange_stores(exit, store)
+        self._rare_classes = secrets.rare_classes
+        self.rules = DisclosureRules(
+            exit,
+            n_rows={party: each.n_rows for party, each in self._stores.items()},
+            weight=self._stores[exit.party].sample_weight,
+            secrets=secrets,
+            local_columns=list_local_columns([each.categories for each in self._stores.values()]),
+        )
 
     def join(self) -> JoinedRows:
         """Return the dataset that the script gets."""
-        return _StudyRows(**vars(join_rows(self._stores, self)))
+        joined = join_rows(self._stores, self)
+        positions = np.concatenate([np.arange(len(span)) for span in joined.party_rows.values()])
+        return _StudyRows(**vars(joined), _positions=positions)
 
     def open(self, party: str, store: object, storage_options: object) -> Dataset:
         return cast(Dataset, store)
@@ -122,11 +140,21 @@ class Site(PartyReader):
     def open_executor(self, source: Source, open_own: Callable[[Source], Executor]) -> Executor:
         """Return the executor for rows of the study."""
         assert isinstance(source, DaskSource)
-        return StudyExecutor(source, self.exit, self._make_pool, open_own)
+        return StudyExecutor(source, self.exit, self.rules, self._make_pool, open_own)
 
     def require_histograms(self, operation: str) -> None:
         """Raise IncompatibleError unless all sites allow histograms."""
         self.exit.require("histograms", operation)
+
+    def explain_refusal(self, permission: Permission) -> str:
+        """Say who does not give a permission, or return "" if all do."""
+        return self.exit.explain_refusal(permission)
+
+    def find_refused_features(self, executor: Executor) -> NDArray[np.bool_]:
+        """Return a mask of the features, and last the target, of which no totals are allowed."""
+        assert isinstance(executor, StudyExecutor)
+        found = self.rules.find_revealing(executor.source.feature_names, executor.count_values())
+        return found.is_rare | (found.is_local & bool(self.explain_refusal("per-party")))
 
     def run(self, party: str, function: Callable[..., Any], *arguments: Any) -> Any:
         """Stand in for the few functions that the package calls at a single party."""
@@ -144,13 +172,13 @@ class Site(PartyReader):
         """Return the total of all sites, in place of the sums of each chunk."""
         parties = sums.placement.chunk_parties
         topic = make_topic("a score", count_by_party(parties, rows.chunks))
-        self.exit.check(topic)
+        self.rules.use_rows(topic.n_rows)
         chunks = sums.to_delayed()
         own = [number for number, party in enumerate(parties) if party == self.exit.party]
+        if rows.sample_weight is not None:
+            self.rules.use_weights(rows.sample_weight.blocks[own] if own else None)
         with self.exit.failing_together():
             if own:
-                if rows.sample_weight is not None:
-                    require_weighted_rows(self.exit, rows.sample_weight.blocks[own])
                 results = compute(*chunks[own])
             else:
                 with pretending():
@@ -186,25 +214,73 @@ class Site(PartyReader):
             return self.exit.publish(topic, "class counts", counts, parse)[party]
 
 
-def _get_exit() -> Exit:
+def _get_site() -> Site:
     site = get_site()
     if not isinstance(site, Site):
         raise StudyError(WRONG_THREAD)
-    return site.exit
+    return site
 
 
+@dataclass(frozen=True, repr=False, eq=False, kw_only=True)
 class _StudyRows(JoinedRows):
     """The rows of all sites, whose selections follow the sites' policies."""
 
+    # The position of each row in its party's store. Those of other parties may be made up.
+    _positions: NDArray[np.int64]
+
     def _choose_chunks(self, party: str, rows: NDArray[np.int64]) -> tuple[int, ...]:
         """Go by the number of rows alone, since only their party may know their positions."""
-        _get_exit().require_rows(party, len(np.unique(rows)))
+        _get_site().exit.require_rows(party, len(np.unique(rows)))
         (store,) = (owner.dataset for owner in self.owners if owner.name == party)
         n_chunks = math.ceil(len(rows) / max(store.grid.row_chunks))
         return tuple(split_evenly(len(rows), n_chunks))
 
+    def _take(self, rows: NDArray[np.int64], chunks: Mapping[str, Sequence[int]]) -> _StudyRows:
+        site = _get_site()
+        taken = cast(_StudyRows, super()._take(rows, chunks))
+        positions = self._positions[rows]
+        spans = taken.party_rows
+        own = spans.get(site.exit.party, range(0))
+        n_rows = {party: len(span) for party, span in spans.items()}
+        site.rules.select(positions[own.start : own.stop], n_rows)
+        return replace(taken, _positions=positions)
+
+    def _match(self, row_filter: RowFilter) -> NDArray[np.bool_]:
+        """Each site tests its own rows. Of the others, it learns only how many match."""
+        site_exit = _get_site().exit
+        spans = self.party_rows
+        own = spans.get(site_exit.party, range(0))
+        mask = np.zeros(self.n_rows, np.bool_)
+        lazy = self._match_lazily(row_filter, row_filter.columns)
+
+        def parse(n_rows: Any) -> int | None:
+            expect(n_rows is None or (type(n_rows) is int and n_rows >= 0))
+            return cast("int | None", n_rows)
+
+        with site_exit.failing_together():
+            if own:
+                (mask[own.start : own.stop],) = compute(lazy[own.start : own.stop])
+            n_own = int(mask.sum())
+            if 0 < n_own < site_exit.policy.min_rows:
+                site_exit.needed.add("resampling")
+            is_hidden = (
+                0 < n_own < site_exit.policy.min_rows
+                and "resampling" not in site_exit.policy.allows
+            )
+            topic = Topic(f"the filter {row_filter}", {party: len(spans[party]) for party in spans})
+            counts = site_exit.publish(topic, "number of rows", None if is_hidden else n_own, parse)
+        for party, n_rows in counts.items():
+            if n_rows is None:
+                raise IncompatibleError(
+                    f"{topic.name} leaves party {party!r} with fewer rows than its --min-rows: "
+                    "choose a larger group, or that site needs --allow resampling"
+                )
+            if party != site_exit.party:
+                mask[spans[party].start : spans[party].stop][:n_rows] = True
+        return mask
+
     def _disclose_bins(self, operation: str) -> None:
-        _get_exit().require("histograms", operation)
+        _get_site().exit.require("histograms", operation)
 
     def _explain_refused_bins(self) -> str:
-        return _get_exit().explain_refusal("histograms")
+        return _get_site().explain_refusal("histograms")

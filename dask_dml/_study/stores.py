@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
@@ -20,9 +21,15 @@ from dask_dml._partitions.collections.chunking import BlockGrid
 from dask_dml._partitions.collections.compute import compute
 from dask_dml._partitions.collections.indexing import DatasetView
 from dask_dml._partitions.collections.integer_features import widen_integers
-from dask_dml._partitions.collections.raw_columns import Category, RawColumns, rearrange
+from dask_dml._partitions.collections.raw_columns import (
+    Category,
+    RawColumns,
+    name_categories,
+    rearrange,
+)
 from dask_dml._partitions.collections.raw_table import RawTable
 from dask_dml._storage.zarr.dataset import Dataset, list_classes
+from dask_dml._study.disclosure import StoreSecrets, count_values, is_rare
 from dask_dml._study.exit import Exit, expect
 from dask_dml._utils.context import set_within
 from dask_dml._utils.objects import shorten_list
@@ -50,8 +57,8 @@ class SiteStore(DatasetView):
     storage = "dense"  # or codes, but never sparse
 
 
-def exchange_stores(exit: Exit, store: Dataset) -> tuple[dict[str, SiteStore], list[str]]:
-    """Return the stores of all parties, and the rare classes that this one has kept to itself."""
+def exchange_stores(exit: Exit, store: Dataset) -> tuple[dict[str, SiteStore], StoreSecrets]:
+    """Return the stores of all parties, and what this one has not told the others."""
     is_table = store.storage != "sparse" and len(store.sample_shape) == 1
     if not is_table or store.y is None or store.y.ndim > 1:
         raise IncompatibleError(
@@ -62,23 +69,29 @@ def exchange_stores(exit: Exit, store: Dataset) -> tuple[dict[str, SiteStore], l
     stored_columns = store._raw_columns
     # A store may also list values of rows that were dropped. Those are never named.
     category_counts = _count_categories(store, stored_columns)
-    columns = stored_columns.with_codes().with_categories(
-        {column: list(counts) for column, counts in category_counts.items()}
-    )
-    class_counts = Counter() if list_classes(store) is None else _count_classes(store.y)
     min_rows = exit.policy.min_rows
-    rare_categories = [
-        feature
-        for column, counts in category_counts.items()
-        for feature, count in zip(columns.name_features(column), counts.values(), strict=True)
-        if count < min_rows
-    ]
+    may_name_rare = "rare-categories" in exit.policy.allows
+    named = {}
+    rare_categories = {}
+    for column, counts in category_counts.items():
+        rare = [value for value, n_rows in counts.items() if n_rows < min_rows]
+        if rare:
+            rare_categories[column] = [f"{column}={name}" for name in name_categories(rare)]
+        # No total of a column with hidden categories is allowed, so their rows need no codes.
+        named[column] = [value for value in counts if may_name_rare or value not in rare] or [None]
+    columns = stored_columns.with_codes().with_categories(named)
+
+    class_counts = Counter() if list_classes(store) is None else _count_classes(store.y)
     rare_classes = [f"the class {label}" for label, n in class_counts.items() if n < min_rows]
     target_dtype = _TARGET_DTYPES.get(store.y.dtype.kind, "object")
+    has_rare_target = False
     # Numbers may be a regression target, so they are refused only once they are used as classes.
-    if rare := rare_categories + (rare_classes if target_dtype == "object" else []):
-        require_rare(exit, rare)
-    hides_classes = bool(rare_classes) and "rare-categories" not in exit.policy.allows
+    if target_dtype != "object":
+        (y,) = compute(store.y.astype(np.float64))
+        has_rare_target = is_rare(count_values(y, len(y), min_rows), min_rows)
+    elif rare_classes:
+        require_rare(exit, rare_classes)
+    hides_classes = bool(rare_classes) and not may_name_rare
 
     description = {
         "columns": list(columns.names),
@@ -101,17 +114,16 @@ def exchange_stores(exit: Exit, store: Dataset) -> tuple[dict[str, SiteStore], l
         y=store.y.astype(target_dtype),
         sample_weight=None if weight is None else weight.astype(np.float64),
     )
-    return stores, rare_classes
+    return stores, StoreSecrets(rare_categories, rare_classes, has_rare_target)
 
 
-def require_rare(exit: Exit, rare: list[str]) -> None:
+def require_rare(exit: Exit, rare: Sequence[str]) -> None:
     """Raise IncompatibleError unless this site lets these names leave. Only it sees the error."""
-    exit.needed.add("rare-categories")
-    if "rare-categories" not in exit.policy.allows:
-        raise IncompatibleError(
-            f"fewer than {exit.policy.min_rows} rows of this site have {shorten_list(rare, 50)}: "
-            "merge or drop these values and ingest again, or pass --allow rare-categories"
-        )
+    exit.require_own(
+        "rare-categories",
+        f"fewer than {exit.policy.min_rows} rows of this site have {shorten_list(rare, 50)}: "
+        "merge or drop these values and ingest again",
+    )
 
 
 def _count_categories(store: Dataset, columns: RawColumns) -> dict[str, dict[Category, int]]:

@@ -10,9 +10,13 @@ import ssl
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from http import HTTPStatus
 from typing import TYPE_CHECKING
+from urllib.parse import urlsplit
+from urllib.request import getproxies, proxy_bypass
 
 from dask_dml._compat.distributed import LoopRunner
+from dask_dml._compat.nats import make_client
 from dask_dml._transport.message import (
     CONNECT_S,
     MAC_HEADER_BYTES,
@@ -34,7 +38,6 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 _RECONNECT_S = 0.1
-# Interval between pings, in seconds. The connection counts as lost after two unanswered pings.
 _PING_S = 1
 # Maximum timeout of a request while the connection to the broker is down, in seconds.
 _LOST_S = 2.0
@@ -46,6 +49,8 @@ class BrokerConnection:
     """An outbound connection to a NATS server, which is restored whenever it is lost.
 
     ``receive`` is called in a thread of its own. ``setting`` says where users have given the URL.
+    A broker that is not up yet is awaited for ``patience_s``. The connection counts as lost after
+    two unanswered pings, which are ``ping_s`` apart.
     """
 
     def __init__(
@@ -56,14 +61,18 @@ class BrokerConnection:
         *,
         tls: ssl.SSLContext | None,
         setting: str,
+        patience_s: float = CONNECT_S,
+        ping_s: int = _PING_S,
     ) -> None:
+        proxy = _find_proxy(url)
+        is_proxied = bool(proxy) and url.startswith("wss://")
         try:
-            from nats.aio.client import Client
+            self._client = make_client(proxy if is_proxied else "")
         except ImportError as error:
             raise TransportError(
                 "transport='mq' needs the package nats-py: `pip install nats-py`"
             ) from error
-        self._client = Client()
+        self._deadline: asyncio.Timeout | None = None  # only until the first connection
         self._handle = receive
         self._last_error: Exception | None = None
         self._redacted_url = without_secrets(url)
@@ -71,14 +80,21 @@ class BrokerConnection:
         self._runner.start()
         logging.getLogger("asyncio").addFilter(self._is_worth_logging)
         try:
-            self._runner.run_sync(self._connect, url, subjects, tls)
-        except Exception as error:
+            self._runner.run_sync(self._connect, url, subjects, tls, patience_s, ping_s)
+        except Exception as error:  # noqa: BLE001 - its text may hold a password
             self.close()
+            advice = "Check that it runs on a port that is open to all machines"
+            if is_proxied:
+                advice = f"Check that the proxy {without_secrets(proxy)} (HTTPS_PROXY) may reach it"
+            elif proxy:
+                advice += ", or use wss:// to go through HTTPS_PROXY"
             raise TransportError(
                 f"the message broker at {self._redacted_url} cannot be used: "
-                f"{self._last_error or error!r}. Check that it runs on a port that is open to all "
-                f"machines, and check {setting}"
-            ) from error
+                f"{_explain(self._last_error or error)}. {advice}, and check {setting}"
+            ) from None
+        except BaseException:
+            self.close()
+            raise
 
     @property
     def max_payload_bytes(self) -> int:
@@ -89,7 +105,7 @@ class BrokerConnection:
         """Why the connection is down, or "" if it is up."""
         if self._client.is_connected:
             return ""
-        reason = str(self._last_error or "") or "it does not answer"
+        reason = without_secrets(self._last_error or "") or "it does not answer"
         return f"the message broker at {self._redacted_url}: {reason}"
 
     def publish(self, subject: str, payload: bytes) -> None:
@@ -123,16 +139,25 @@ class BrokerConnection:
     async def _receive(self, message: Msg) -> None:
         self._handle(message)
 
-    async def _connect(self, url: str, subjects: Sequence[str], tls: ssl.SSLContext | None) -> None:
-        async with asyncio.timeout(CONNECT_S):
+    async def _connect(
+        self,
+        url: str,
+        subjects: Sequence[str],
+        tls: ssl.SSLContext | None,
+        patience_s: float,
+        ping_s: int,
+    ) -> None:
+        async with asyncio.timeout(patience_s) as self._deadline:
             await self._client.connect(
                 url,
                 tls=tls,
-                reconnect_time_wait=_RECONNECT_S,  # type: ignore[arg-type]
+                reconnect_time_wait=_RECONNECT_S * ping_s,  # type: ignore[arg-type]
                 max_reconnect_attempts=-1,
-                ping_interval=_PING_S,
+                connect_timeout=2 * ping_s,
+                ping_interval=ping_s,
                 error_cb=self._note_error,
             )
+            self._deadline = None
             for subject in subjects:
                 await self._client.subscribe(subject, cb=self._receive)
             # `flush` pings the server and waits for its reply. The first ping may be sent before
@@ -149,8 +174,39 @@ class BrokerConnection:
             await self._note_error(error)
 
     async def _note_error(self, error: Exception) -> None:
+        if self._deadline is not None and not self._deadline.expired():
+            if not _may_pass(error):
+                self._deadline.reschedule(0.0)
+            elif self._last_error is None:
+                logger.warning("waiting for the message broker: %s", _explain(error))
         self._last_error = error
-        logger.debug("message broker: %r", error)
+        logger.debug("message broker: %s", _explain(error))
+
+
+def _find_proxy(url: str) -> str:
+    """Return the URL of the proxy that the environment names for a broker, or ""."""
+    proxy = getproxies().get("https", "")
+    if not proxy or proxy_bypass(urlsplit(url).netloc.rpartition("@")[2]):
+        return ""
+    return proxy if "://" in proxy else f"http://{proxy}"
+
+
+def _may_pass(error: Exception) -> bool:
+    """Whether an error could mean that the broker or the proxy is not up yet."""
+    is_unreachable = isinstance(error, OSError) and not isinstance(error, ssl.SSLError)
+    return is_unreachable or getattr(error, "status", 0) >= HTTPStatus.INTERNAL_SERVER_ERROR
+
+
+def _explain(error: Exception) -> str:
+    """Describe an error of a connection, without any password."""
+    if type(error).__name__ != "ClientHttpProxyError":  # aiohttp is optional.
+        return without_secrets(str(error) or repr(error))
+    status = getattr(error, "status", None)
+    if status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.PROXY_AUTHENTICATION_REQUIRED):
+        return (
+            "the proxy wants a password, or another: set HTTPS_PROXY=http://USER:PASSWORD@HOST:PORT"
+        )
+    return f"the proxy answers {status} {getattr(error, 'message', '')}"
 
 
 class MQTransport(Transport):

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import replace
+import operator
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial, reduce
-from operator import add, attrgetter
 from os import PathLike
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import numpy as np
 import pandas as pd
@@ -16,9 +15,13 @@ from numpy.typing import ArrayLike, NDArray
 from dask_dml._engine.query import Block
 from dask_dml._inputs.rows import Rows, open_rows
 from dask_dml._monitoring.stages import with_progress
+from dask_dml._numerics.matrix.operations import BlockMatrix
 from dask_dml._numerics.matrix.statistics import ColumnStatistics, indicator_statistics
+from dask_dml._partitions.collections.base_dataset import BaseDataset
 from dask_dml._partitions.collections.integer_features import widen_integers
-from dask_dml._runtime.party_sums import PartySums, SelectMatrix, describe_columns, open_party_sums
+from dask_dml._partitions.collections.raw_columns import name_categories
+from dask_dml._runtime.party_sums import SelectMatrix, describe_columns, open_party_sums
+from dask_dml._runtime.study import get_site
 from dask_dml._storage.parties.federated_dataset import JoinedRows
 from dask_dml._storage.zarr.dataset import open_single_dataset
 from dask_dml._storage.zarr.write_dataset import read_rows
@@ -34,6 +37,7 @@ from dask_dml._tables.block_statistics import (
     summarize_sample,
 )
 from dask_dml._utils.display import Printed
+from dask_dml._utils.objects import join_reprs
 from dask_dml._utils.paths import without_secrets
 from dask_dml.inspection._column_plots import plot_columns
 from dask_dml.inspection._effects import (
@@ -46,6 +50,8 @@ from dask_dml.inspection._raw_columns import RawColumn, read_raw_table
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
+
+T = TypeVar("T")
 
 _N_CATEGORIES = 10
 _N_PLOTTED = 12
@@ -91,6 +97,8 @@ class Profile(Printed):
         - ``value``, ``rest``: the statistic in the block, and in the rest of the data.
         - ``effect``, ``p_value``: see Notes.
         - ``words``: the difference, described in a sentence.
+    omissions : list of str
+        In a study, sentences that say what the sites have not allowed.
     features : Columns
         Statistics of X, for use by `compare`.
     response : Columns or None
@@ -129,7 +137,9 @@ class Profile(Printed):
         class_counts: pd.DataFrame | None = None,
         raw_columns: Mapping[str, RawColumn] | None = None,
         parties: Sequence[str] = (),
+        omissions: Sequence[str] = (),
     ) -> None:
+        self.omissions = list(omissions)
         self._raw_columns = raw_columns or {}
         self.source = source
         self.features = features
@@ -152,7 +162,10 @@ class Profile(Printed):
             fractions = counts / np.maximum(counts.sum(axis=1, keepdims=True), 1)
             self.class_fractions = pd.DataFrame(fractions, block_index, class_counts.columns)
         self.outliers = _detect_outliers(features, response, class_counts, labels)
-        self.categories = self._list_categories()
+        categorical = {
+            name: each.counts for name, each in self._raw_columns.items() if each.kind == "category"
+        }
+        self.categories = _tabulate_categories(categorical, self.n_rows)
         self.times = self._list_times()
         if raw_columns:
             self._blank_non_numeric_statistics()
@@ -170,14 +183,6 @@ class Profile(Printed):
         for table in (self.columns, self.blocks):
             is_non_numeric = table.index.get_level_values("column").isin(non_numeric)
             table.loc[is_non_numeric, "mean":] = np.nan
-
-    def _list_categories(self) -> pd.DataFrame | None:
-        tables = {}
-        for name, column in self._raw_columns.items():
-            if column.kind == "category":
-                top = column.counts.iloc[:_N_CATEGORIES]
-                tables[name] = pd.DataFrame({"count": top, "fraction": top / self.n_rows})
-        return pd.concat(tables, names=["column", "category"]) if tables else None
 
     def _list_times(self) -> pd.DataFrame | None:
         days = {
@@ -212,14 +217,15 @@ class Profile(Printed):
             f"{self.source}: {self.n_rows:,} rows x {len(self.features.names):,} columns "
             f"in {len(self.features.blocks):,} row blocks"
         )
-        tables = (self.columns, self.categories, self.times, self.class_fractions, self.target)
+        columns = self.columns.dropna(axis=1, how="all") if self.omissions else self.columns
+        tables = (columns, self.categories, self.times, self.class_fractions, self.target)
         sentences = self.outliers["words"][: self._max_rows].tolist()
         if len(sentences) < len(self.outliers):
             sentences.append(f"... and {len(self.outliers) - len(sentences):,} more in .outliers")
         return [
             head,
             *(table for table in tables if table is not None),
-            "\n".join(sentences) or "No block differs from the rest.",
+            "\n".join([*sentences, *self.omissions]) or "No block differs from the rest.",
         ]
 
 
@@ -310,29 +316,82 @@ def _tabulate_classes(counts: Sequence[Sequence[int]], classes: NDArray[Any]) ->
 
 
 def _profile_at_parties(dataset: JoinedRows) -> Profile:
-    rows = Rows(dataset)
-    rows.disclose_bins("profile")
-    parties = list(dataset.party_rows)
+    """Profile the rows of parties. A study leaves out what its sites do not allow."""
+    omissions = []
+    has_bins = True
+    is_by_party = True
+    y = dataset.y
+    if (site := get_site()) is not None:
+        omissions.append("min and max are rounded outwards.")
+        if refusal := site.explain_refusal("histograms"):
+            omissions.append(f"Quantiles are omitted: each {refusal}.")
+            has_bins = False
+        if refusal := site.explain_refusal("per-party"):
+            omissions.append(f"The sites are not compared: that {refusal}.")
+            is_by_party = False
+        with open_party_sums(Rows(dataset, y).source()) as sums:
+            is_refused = site.find_refused_features(sums.executor)
+        spans = dataset._raw_columns.locate_features()
+        refused = [name for name, span in spans.items() if is_refused[span].any()]
+        if 0 < len(refused) < len(spans):
+            dataset = cast(
+                JoinedRows, dataset.select([name for name in spans if name not in refused])
+            )
+        if is_refused[-1]:
+            refused.append(dataset.target or "y")
+            y = None
+        if refused:
+            omissions.append(
+                f"Omitted, since few rows or sites stand out in them: {join_reprs(refused)}."
+            )
+    if has_bins:
+        Rows(dataset).disclose_bins("profile")
+
+    parties = list(dataset.party_rows) if is_by_party else ["all sites"]
     response = None
     counts = None
-    with open_party_sums(replace(rows, y=dataset.y).source()) as sums:
-        features = _summarize_at_parties(sums, attrgetter("X"), dataset.feature_names)
-        if dataset.classes is not None:
-            by_party = sums.by_party(partial(_count_block_classes, dataset.classes))
-            counts = _tabulate_classes(list(by_party.values()), dataset.classes)
+    with open_party_sums(Rows(dataset, y).source()) as sums:
+
+        def add(function: Callable[[Block], T]) -> list[T]:
+            return list(sums.by_party(function).values()) if is_by_party else [sums.total(function)]
+
+        def describe(select: SelectMatrix, names: Sequence[str]) -> Columns:
+            parts = add(partial(describe_columns, select))
+            statistics = reduce(operator.add, parts)
+            sample: BlockMatrix = np.full((1, len(names)), np.nan)
+            if has_bins:
+                sample = sums.make_sample(statistics, count_sample_rows(len(names)), select)
+            no_quantiles = np.full((len(SHOWN_RANKS), len(names)), np.nan)
+            blocks = tuple(StatisticsTable(own, no_quantiles) for own in parts)
+            return Columns(tuple(names), statistics, *summarize_sample(sample), blocks)
+
+        features = describe(operator.attrgetter("X"), dataset.feature_names)
+        if y is not None and dataset.classes is not None:
+            by_party = add(partial(_count_block_classes, dataset.classes))
+            counts = _tabulate_classes(by_party, dataset.classes)
             counts = counts.rename(index=dict(enumerate(parties)))
-        elif dataset.y is not None:
-            response = _summarize_at_parties(sums, _select_target, [dataset.target or "y"])
-    return Profile(dataset.url, features, response, counts, parties=parties)
+        elif y is not None:
+            response = describe(_select_target, [dataset.target or "y"])
+    result = Profile(dataset.url, features, response, counts, parties=parties, omissions=omissions)
+    result.categories = _count_categories(dataset, result.columns)
+    return result
 
 
-def _summarize_at_parties(sums: PartySums, select: SelectMatrix, names: Sequence[str]) -> Columns:
-    by_party = sums.by_party(partial(describe_columns, select)).values()
-    statistics = reduce(add, by_party)
-    sample = sums.make_sample(statistics, count_sample_rows(len(names)), select)
-    no_quantiles = np.full((len(SHOWN_RANKS), len(names)), np.nan)
-    blocks = tuple(StatisticsTable(own, no_quantiles) for own in by_party)
-    return Columns(tuple(names), statistics, *summarize_sample(sample), blocks)
+def _count_categories(dataset: BaseDataset, columns: pd.DataFrame) -> pd.DataFrame | None:
+    """Return `Profile.categories`, given the statistics of a dataset's one-hot features."""
+    spans = dataset._raw_columns.locate_features()
+    n_ones = (columns["mean"].fillna(0.0) * columns["count"]).round().astype(int)
+    counts = {
+        name: n_ones.iloc[spans[name]].set_axis(name_categories(categories))
+        for name, categories in dataset.categories.items()
+    }
+    return _tabulate_categories(counts, dataset.n_rows)
+
+
+def _tabulate_categories(counts: Mapping[str, pd.Series[int]], n_rows: int) -> pd.DataFrame | None:
+    tops = {name: each.nlargest(_N_CATEGORIES) for name, each in counts.items()}
+    tables = {name: pd.DataFrame({"count": n, "fraction": n / n_rows}) for name, n in tops.items()}
+    return pd.concat(tables, names=["column", "category"]) if tables else None
 
 
 def _count_block_classes(classes: NDArray[Any], block: Block) -> list[int]:
@@ -458,7 +517,7 @@ def _merge_selected(
 ) -> ColumnStatistics:
     """Merge the statistics of the blocks that ``is_chosen`` selects for each column."""
     selected = (block.without(~mask) for block, mask in zip(blocks, is_chosen, strict=True))
-    return reduce(add, selected)
+    return reduce(operator.add, selected)
 
 
 def _describe(row: Any) -> str:

@@ -19,7 +19,7 @@ from scipy.special import chdtrc, gammaln, ndtr, ndtri, stdtr, stdtrit
 
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.display import Printed
-from dask_dml._utils.objects import join_reprs
+from dask_dml._utils.objects import group_by, join_reprs
 from dask_dml._utils.typing import Array
 from dask_dml.core._encoded_features import list_target_means
 from dask_dml.errors import DataWarning, IncompatibleError
@@ -77,6 +77,8 @@ class Summary(Printed):
         Deviance of this model and of the null model.
     log_likelihood, aic, bic : float
         NaN if the likelihood has no closed form.
+    references : tuple of str
+        The rows of `coefficients` that are NaN since they are the reference groups of categories.
 
     Examples
     --------
@@ -105,6 +107,7 @@ class Summary(Printed):
     log_likelihood: float
     aic: float
     bic: float
+    references: tuple[str, ...] = ()
 
     _max_rows = None
 
@@ -112,7 +115,7 @@ class Summary(Printed):
         rows = self.coefficients
         level = self.level
         note = "Signif. codes: 0 *** 0.001 ** 0.01 * 0.05 . 0.1"
-        if n_collinear := int(rows["estimate"].isna().sum()):
+        if n_collinear := int(rows["estimate"].isna().sum()) - len(self.references):
             note = f"{n_collinear} not defined because of collinear columns\n{note}"
         if caveat := _describe_target_means(rows.index):
             note = f"{note}\n{caveat}"
@@ -125,9 +128,13 @@ class Summary(Printed):
             f"{50 - 50 * level:g} %": rows["lower"].map("{:.6g}".format),
             f"{50 + 50 * level:g} %": rows["upper"].map("{:.6g}".format),
         }
+        printed = pd.DataFrame(table, index=rows.index)
+        is_reference = rows.index.isin(self.references)
+        printed.loc[is_reference] = ""
+        printed.loc[is_reference, "Estimate"] = "reference"
         return [
             f"{self.model}: {self.family}, {self.n_observations:g} observations",
-            pd.DataFrame(table, index=rows.index),
+            printed,
             note,
             f"Dispersion         {self.dispersion:.6g}\n"
             f"Null deviance      {self.null_deviance:.6g} on {self.df_null:g} degrees of freedom\n"
@@ -223,6 +230,10 @@ def compute_inference_summary(
     if loss.n_outputs > 1:
         names = [f"{label}: {name}" for label in classes[1:] for name in names]
 
+    # The diagonal is 0 for the feature of an empty category. The intercept moves to the front.
+    diagonal = np.diagonal(likelihood.information)[: likelihood.theta.shape[1]]
+    has_rows = np.roll(diagonal > 0.0, int(has_intercept))
+
     log_likelihood, n_parameters = _log_likelihood(likelihood, rank)
     return Summary(
         model=model,
@@ -241,7 +252,21 @@ def compute_inference_summary(
         log_likelihood=log_likelihood,
         aic=2.0 * n_parameters - 2.0 * log_likelihood,
         bic=float(np.log(n_observations)) * n_parameters - 2.0 * log_likelihood,
+        references=_list_references(names, estimate, has_rows=np.tile(has_rows, n_equations)),
     )
+
+
+def _list_references(
+    names: Sequence[str], estimate: Array, has_rows: NDArray[np.bool_]
+) -> tuple[str, ...]:
+    """Return the one-hot features that are the only ones of their columns without an estimate."""
+    one_hot = [j for j, name in enumerate(names) if "=" in name and has_rows[j]]
+    references = []
+    for group in group_by(one_hot, lambda j: names[j].partition("=")[0]).values():
+        dropped = [names[j] for j in group if np.isnan(estimate[j])]
+        if len(dropped) == 1 < len(group):
+            references += dropped
+    return tuple(references)
 
 
 def _compute_wald_tests(

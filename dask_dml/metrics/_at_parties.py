@@ -100,7 +100,7 @@ def open_party_scores(model: BaseEstimator, rows: Rows, score: Score) -> Iterato
     names = get_expected_names(model, rows)
     with open_test_sums(model, rows) as sums:
         sums.keep(partial(_score_block, score, copy_for_blocks(model), names))
-        yield PartyScores(sums)
+        yield PartyScores(replace(sums, reads=frozenset({"kept"})))
 
 
 def _score_block(

@@ -49,7 +49,8 @@ def select_numbers(rows: Rows, n_one_hot: int) -> RowArray:
     """Return the features before the one-hot ones. If there are none, zeros stand in for them."""
     n_numbers = count_features(rows) - n_one_hot
     select = partial(_copy_numbers, n_numbers, rows.dtype)
-    return _map_blocks(rows, select, pd.RangeIndex(max(n_numbers, 1)), group_sizes=())
+    names = rows.names[:n_numbers] if rows.is_pinned and rows.names else []  # for a study's errors
+    return _map_blocks(rows, select, pd.Index(names or range(max(n_numbers, 1))), group_sizes=())
 
 
 def map_numbers(

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from support.clinics import SITES, open_clinics
+from support.clinics import ALIKE, SITES, open_clinics
 from support.commands import assert_one_line, call, call_json
 from support.study import make_broker
 
@@ -92,7 +92,8 @@ def test_a_bad_roster_is_explained(folder, old, new, message):
 @pytest.mark.slow
 def test_a_rehearsal_gives_each_site_the_model_and_a_log(folder):
     make_broker()
-    expected = LogisticRegression().fit(open_clinics(folder).select(["age", "diabetes"]))
+    clinics = open_clinics(folder, table=ALIKE)
+    expected = LogisticRegression().fit(clinics.select(["age", "diabetes"]))
     result = call(*REHEARSE)
     assert result.stdout == "[north, south, west]\nrows: 960\nanalysis.py needs no --allow\n"
     for site in SITES:
@@ -107,7 +108,7 @@ def test_a_rehearsal_gives_each_site_the_model_and_a_log(folder):
 @pytest.mark.exhaustive
 def test_a_rehearsal_finds_all_flags_that_a_script_needs(folder):
     make_broker()
-    open_clinics(folder)
+    open_clinics(folder, table=ALIKE)
     lines = ["RobustScaler().fit(ds)", "RobustScaler().fit(ds.party('west'))"]
     (folder / "analysis.py").write_text(SCRIPT + "".join(f"    {line}\n" for line in lines))
     result = call(*REHEARSE, status=1)

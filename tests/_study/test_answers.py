@@ -7,7 +7,9 @@ import numpy as np
 import pytest
 from sklearn.base import clone
 from sklearn.pipeline import make_pipeline
-from support.clinics import PATIENTS, allow_bins, open_clinics
+from support import clinics
+from support.clinics import ALIKE as PATIENTS
+from support.clinics import allow_bins
 from support.custom import OneQuery, Repeat
 from support.study import run_study
 
@@ -35,6 +37,8 @@ from dask_dml.preprocessing import MinMaxScaler, RobustScaler, StandardScaler
 
 pytestmark = [allow_bins, pytest.mark.filterwarnings("ignore:evaluate omits the AUC")]
 
+open_clinics = partial(clinics.open_clinics, table=PATIENTS)
+
 
 def prepare(model, scaler=StandardScaler):
     return make_pipeline(SimpleImputer(), scaler(), clone(model))
@@ -52,8 +56,8 @@ def assert_like_owners(main, folder, target, *, allow=(), atol=1e-8, **options):
 @pytest.mark.parametrize(
     ("model", "target"),
     [
-        (LogisticRegression(), "ill"),
-        (LogisticRegression(class_weight="balanced"), "stage"),
+        (LogisticRegression(tol=1e-14), "ill"),
+        (LogisticRegression(class_weight="balanced", tol=1e-14), "stage"),
         (LogisticRegression(solver="lbfgs"), "ill"),
         (LogisticRegression(l1_ratio=1.0, C=0.1), "ill"),
         (linear_model.LinearSVC(), "ill"),
@@ -74,6 +78,14 @@ def test_linear_models_need_no_permission(tmp_path, model, target, options):
         return [*fitted[-1].coef_.ravel(), fitted.score(test), *metrics]
 
     assert_like_owners(main, tmp_path, target, **options)
+
+
+@pytest.mark.slow
+def test_a_site_may_lack_a_column_and_a_category_with_permission(tmp_path):
+    def main(ds):
+        return prepare(LogisticRegression()).fit(ds)[-1].coef_
+
+    assert_like_owners(main, tmp_path, "ill", allow=["per-party"], table=clinics.PATIENTS)
 
 
 @pytest.mark.slow
@@ -132,7 +144,7 @@ def test_a_column_with_one_value_is_filled_with_it_and_is_not_scaled(tmp_path):
         imputer, scaler = make_pipeline(SimpleImputer(), StandardScaler()).fit(ds)
         return [*imputer.statistics_, *scaler.mean_, *scaler.scale_]
 
-    table = PATIENTS.assign(age=2013, dose=PATIENTS["dose"] * 0 + 37.1)
+    table = PATIENTS.assign(age=2013, dose=np.where(PATIENTS.index % 5, 37.1, np.nan))
     assert_like_owners(main, tmp_path, "ill", table=table)
 
 

@@ -11,7 +11,8 @@ import numpy as np
 import pytest
 import scipy.stats
 from sklearn.pipeline import make_pipeline
-from support.clinics import PATIENTS, SITES, open_clinics
+from support.clinics import ALIKE as PATIENTS
+from support.clinics import SITES, open_clinics
 from support.study import run_study
 
 import dask_dml as dml
@@ -35,7 +36,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:evaluate omits the AUC")
 @pytest.fixture(scope="module")
 def clinics(tmp_path_factory):
     folder = tmp_path_factory.mktemp("clinics")
-    open_clinics(folder)
+    open_clinics(folder, table=PATIENTS)
     return folder
 
 
@@ -77,7 +78,7 @@ def test_by_default_a_site_receives_only_the_documented_list_and_random_shares(c
     assert terms == {"allows": [], "min_rows": 10}
     assert description == {
         "columns": ["age", "dose", "visits", "diabetes"],
-        "categorical": {"diabetes": ["none"]},
+        "categorical": {"diabetes": ["early", "none", "severe"]},
         "dtype": "float64",
         "row_chunks": [160],
         "target": "ill",
@@ -101,7 +102,7 @@ def test_by_default_a_site_receives_only_the_documented_list_and_random_shares(c
 
     log = study.logs["west"]
     assert [line["value"] for line in log if "value" in line] == [terms, description, *others]
-    masked = [line["n_bytes"] for line in log if line["sent"] == "masked sums"]
+    masked = [line["n_bytes"] for line in log if line["sent"].startswith("masked")]
     assert masked == list(map(len, shares))
 
 
@@ -156,13 +157,14 @@ def test_a_rare_name_leaves_only_with_permission(tmp_path, column, common, rare)
     assert not any(str(rare) in error for error in others)
     texts, _ = split_received(study, "west")
     assert "secret" not in str(texts)
-    assert all(text["classes"] is None for text in texts[1:2])
-    run_study(main, tmp_path, allow=["rare-categories"]).list_results()
+    assert all(text["classes"] is None for text in texts[1:2] if column == "ill")
+    run_study(main, tmp_path, allow=["rare-categories", "per-party"]).list_results()
 
 
 def test_a_few_blanks_are_a_rare_category(tmp_path):
     open_clinics(tmp_path, table=PATIENTS.assign(diabetes=PATIENTS["diabetes"][:-1]))
-    assert "diabetes=missing" in run_study(scale, tmp_path, allow=[]).list_errors()[-1]
+    errors = run_study(lambda ds: PCA(1).fit(ds.select(["diabetes"])), tmp_path, allow=[])
+    assert "diabetes=missing" in errors.list_errors()[-1]
 
 
 def test_the_categories_and_classes_of_dropped_rows_are_not_named(tmp_path):
@@ -199,7 +201,7 @@ def test_weights_of_zero_do_not_evade_the_policy(clinics, method):
         return getattr(Ridge().fit(ages), method)(ages, sample_weight=weights)
 
     *others, own = run_study(main, clinics).list_errors()
-    assert "0 for all but 3 of the rows of this site" in own
+    assert "sets apart fewer than 10 rows of this site" in own
     assert all("'west' has failed or refused" in error for error in others)
 
 
@@ -276,6 +278,34 @@ def test_a_member_that_tells_sites_apart_is_noticed_and_gets_no_further_sums(cli
 
     # The member knows the masks that it shares with each site, but not those between the two.
     assert ShareFormat(values).add(each[_PREFIX_BYTES:] for each in seen_by_west.values()) is None
+
+
+def add_many(ds):
+    site_exit = dml._runtime.study.get_site().exit
+    values = np.arange(-20_000, 20_000, dtype=np.int32) * (1 + SITES.index(get_party()))
+    totals = [site_exit.add(Topic("a sum", dict.fromkeys(SITES, 100)), [values]) for _ in range(2)]
+    return totals[-1][0], site_exit.summarize()["n_bytes"] / (2 * values.nbytes)
+
+
+def test_each_site_adds_one_slice_of_a_large_sum(clinics):
+    for total, traffic in run_study(add_many, clinics).list_results():
+        np.testing.assert_array_equal(total, 6 * np.arange(-20_000, 20_000))
+        assert traffic < 2  # Whole shares for two others would be 2.5.
+
+
+def test_a_member_that_returns_different_totals_is_noticed(clinics, monkeypatch):
+    send = Link._send
+    first_totals = 4  # the exchange after the terms, the descriptions and the slices
+
+    def send_two_faced(self, peer, kind, number, offset=0, message=b""):
+        if (self.party, peer.name, number) == ("west", "north", first_totals) and message:
+            message = bytearray(message)
+            message[_PREFIX_BYTES + 100] ^= 1
+        send(self, peer, kind, number, offset, bytes(message))
+
+    monkeypatch.setattr(Link, "_send", send_two_faced)
+    errors = run_study(add_many, clinics).list_errors()
+    assert any("has not sent the same to all" in error for error in errors)
 
 
 def mutate(value, rng):

@@ -1,11 +1,15 @@
 """Messages arrive intact or not at all, whatever the broker, a stranger or a member sends."""
 
+import queue
 import random
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 
 import pytest
 from nacl.public import PrivateKey
 from support.clinics import SITES
+from support.clusters import wait_until
 from support.study import make_links, run_links
 
 from dask_dml._study.link import _FRAGMENT_BYTES, _HEADER, Link
@@ -51,6 +55,81 @@ def test_a_stranger_cannot_take_a_members_place():
         assert not links[party].n_exchanges
 
 
+def test_a_stolen_key_lets_nobody_pose_as_another_site_to_its_owner():
+    keys = {party: PrivateKey.generate() for party in ("north", "west")}
+    links = make_links(keys=keys, timeout_s=0.5)
+    # The thief has the box of greetings, which north's key opens, but not the key of west.
+    links["west"]._private_key = keys["north"]
+    results = run_links(lambda link: link.exchange(b"secret", 6), links)
+    assert all(isinstance(result, StudyError) for result in results.values())
+    assert links["north"].n_dropped
+
+
+@contextmanager
+def open_hub():
+    """Yield a function that starts a link in a thread, and a list of those that get packets."""
+    online = []
+    packets = queue.SimpleQueue()
+
+    def deliver():
+        for packet in iter(packets.get, None):
+            for link in online:
+                link.receive(*packet)
+
+    def run(link, twin_s):
+        link.meet(lambda *packet: link in online and packets.put(packet), twin_s)
+        return talk(link)
+
+    def start(link, twin_s=0.0):
+        online.append(link)
+        return pool.submit(run, link, twin_s)
+
+    with ThreadPoolExecutor(6) as pool:
+        pool.submit(deliver)
+        try:
+            yield start, online
+        finally:
+            packets.put(None)
+
+
+@pytest.mark.parametrize("third_comes_first", [False, True])
+def test_a_site_may_restart_before_the_study_begins(third_comes_first):
+    keys = {party: PrivateKey.generate() for party in SITES}
+    north, south, west = make_links(keys=keys).values()
+    lost = make_links(keys=keys, timeout_s=0.5)["south"]
+    with open_hub() as (start, online):
+        runs = [start(north)]
+        start(lost).exception()
+        online.remove(lost)
+        if third_comes_first:
+            runs.append(start(west))
+            wait_until(lambda: north.n_exchanges, "north has sent its first message")
+        runs += [start(link) for link in (south, west) if link not in online]
+        assert [run.result() for run in runs] == [EXPECTED] * 3
+
+
+def test_a_site_that_is_started_twice_is_told_so_and_disturbs_nobody():
+    keys = {party: PrivateKey.generate() for party in SITES}
+    north, south, west = make_links(keys=keys).values()
+    with open_hub() as (start, _):
+        runs = [start(north), start(south)]
+        wait_until(lambda: north._thread and south._thread, "both have started")
+        with pytest.raises(StudyError, match="'south' is running already"):
+            start(make_links(keys=keys)["south"], twin_s=60.0).result()
+        runs.append(start(west))
+        assert [run.result() for run in runs] == [EXPECTED] * 3
+
+
+def test_a_site_of_the_previous_version_is_named():
+    def as_before(subject, packet):
+        return [b"G" + packet[1:] if packet.startswith(b"H") and subject in from_west else packet]
+
+    links = make_links(["north", "west"], timeout_s=0.5)
+    from_west = links["north"]._peers
+    error = run_links(talk, links, forward=as_before)["north"]
+    assert "'west' runs an earlier version of dask_dml: install the same" in str(error)
+
+
 def test_a_site_that_dies_is_named():
     def talk_or_die(link):
         link.exchange(b"", 0)
@@ -80,7 +159,7 @@ def test_each_run_has_new_keys_for_its_masks():
 @pytest.mark.parametrize("n_packets", [300, 10_000])
 def test_fuzzed_packets_of_a_member_are_ignored_or_name_it(n_packets):
     links = make_links(["north", "west"])
-    run_links(lambda link: None, links)
+    run_links(lambda link: link.exchange(b"", 0), links)
     north, west = links.values()
     (peer,) = west._peers.values()
     west._publish = north.receive
@@ -98,4 +177,4 @@ def test_fuzzed_packets_of_a_member_are_ignored_or_name_it(n_packets):
     assert len(failures) >= 4
     assert all("party 'west' sent a malformed message" in text for text in failures)
     (sender,) = north._peers.values()
-    assert sum(len(each.content) for each in sender.messages.values()) <= _FRAGMENT_BYTES
+    assert sum(len(each.content) for each in sender.session.messages.values()) <= _FRAGMENT_BYTES

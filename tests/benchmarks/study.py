@@ -65,7 +65,7 @@ def bench_study(scale: float) -> Part:
             detail = f"{n_rows:,} rows of {N_FEATURES} features at each site"
             figures += [
                 Figure(f"{what}: exchanges", summary["n_exchanges"], "", math.inf, detail),
-                Figure(f"{what}: sent by a site", summary["n_bytes"] / 1e9, "GB", math.inf, detail),
+                Figure(f"{what}: sent by a site", summary["n_bytes"] / 1e6, "MB", 300, detail),
                 Figure(f"{what}: CPU time of a site", float(cpu_s), "s", math.inf, detail),
             ]
     return Part(figures)

@@ -38,6 +38,11 @@ def make_patients():
 
 
 PATIENTS = make_patients()
+# The same, except that the west has all columns and categories. A study then needs no per-party.
+ALIKE = PATIENTS.copy()
+ALIKE.loc[800:, ["dose", "diabetes"]] = PATIENTS.loc[:159, ["dose", "diabetes"]].set_axis(
+    range(800, 960)
+)
 FEATURES = ["age", "dose", "visits", "diabetes"]
 ONE_HOT = pd.get_dummies(PATIENTS[FEATURES], prefix_sep="=", dtype=float)
 

@@ -25,6 +25,7 @@ from support.clinics import SITES
 from support.requirements import skip_unless_in_ci
 
 TIMEOUT_S = 120.0
+ALL_BUT_RESAMPLING = tuple(set(PERMISSIONS) - {"resampling"})
 
 
 def make_links(parties=SITES, keys=None, timeout_s=TIMEOUT_S) -> dict[str, Link]:
@@ -88,7 +89,7 @@ class Study:
         return list(map(str, self.results.values()))
 
 
-def run_study(main, folder, *, allow=PERMISSIONS, parties=SITES, policies=None, alter=None):
+def run_study(main, folder, *, allow=ALL_BUT_RESAMPLING, parties=SITES, policies=None, alter=None):
     """Run ``main(ds)`` on the stores of `open_clinics`.
 
     The last party sends ``alter(message)`` in place of each message.
@@ -99,7 +100,7 @@ def run_study(main, folder, *, allow=PERMISSIONS, parties=SITES, policies=None, 
         exchange = link.exchange
 
         def watched_exchange(message, max_bytes):
-            is_altered = alter is not None and link.party == parties[-1]
+            is_altered = alter and link.party == parties[-1] and isinstance(message, bytes)
             messages = exchange(alter(message) if is_altered else message, max_bytes)
             if link.party == parties[0]:
                 study.received.append(messages)

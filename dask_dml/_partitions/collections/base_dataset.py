@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, NamedTuple
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
+import numpy as np
 from numpy.typing import ArrayLike
 
 from dask_dml._utils.objects import join_reprs, shorten_reprs, without_none
@@ -19,6 +21,7 @@ if TYPE_CHECKING:
     from dask_dml._partitions.collections.chunking import BlockGrid
     from dask_dml._partitions.collections.raw_columns import Category, RawColumns
     from dask_dml._partitions.collections.raw_table import RawTable
+    from dask_dml._partitions.values.filters import Filters, RowFilter
 
 
 class Parties(NamedTuple):
@@ -142,6 +145,77 @@ class BaseDataset:
         selected: BaseDataset = replace(view, _table=self._table.select(names, self.target))
         return selected
 
+    def filter(self, filters: Filters) -> BaseDataset:
+        """Keep the rows that meet some conditions, with their target, weights, ids and owners.
+
+        The tested columns are read now, and nothing is copied.
+
+        Parameters
+        ----------
+        filters : list of tuple, or list of lists of tuple
+            Conditions on raw columns or the target, as in `read_frame`. A missing value meets no
+            comparison, and ``("dose", "not in", [None])`` keeps the rows that have one.
+
+        Returns
+        -------
+        dataset
+
+        Raises
+        ------
+        DataError
+            If a column is unknown, or no row matches.
+        IngestError
+            If a condition is malformed, or does not suit the type of its column.
+
+        Examples
+        --------
+        >>> import pandas as pd
+        >>> import dask_dml as dml
+        >>> from zarr.storage import MemoryStore
+        >>> rows = pd.DataFrame({"age": [71, 45, 66], "arm": ["a", "b", "b"], "ill": [0, 1, 1]})
+        >>> dataset = dml.ingest(rows, MemoryStore(), "ill")
+        >>> dataset.filter([("age", ">=", 65), ("arm", "==", "b")]).n_rows
+        1
+        """
+        from dask_dml._partitions.values.filters import parse_filters
+
+        row_filter = parse_filters(filters)
+        if row_filter.keeps_all:
+            return self
+        names = [*self._raw_columns.names, *self.unencoded_columns, *self._name_vectors()]
+        if unknown := [name for name in row_filter.columns if name not in names]:
+            raise DataError(
+                f"filter: there is no column {shorten_reprs(unknown)}; choose from "
+                f"{shorten_reprs(names)}"
+            )
+        mask = self._match(row_filter)
+        if not mask.any():
+            raise DataError(f"no row of {self.url} meets the filter {row_filter}: choose another")
+        selected: BaseDataset = cast(Any, self)[mask]
+        return selected
+
+    def _name_vectors(self) -> dict[str, da.Array]:
+        """Return the target, the ids and the weights by the names of their columns."""
+        names = {"y": self.target or "y", **self._table.roles}
+        return without_none({name: getattr(self, role) for role, name in names.items()})
+
+    def _match(self, row_filter: RowFilter) -> NDArray[np.bool_]:
+        """Return a mask of the rows that match."""
+        from dask_dml._partitions.collections.compute import compute
+
+        return np.asarray(*compute(self._match_lazily(row_filter, row_filter.columns)))
+
+    def _match_lazily(self, row_filter: RowFilter, names: Sequence[str]) -> da.Array:
+        """Test the conditions on some columns. The others count as met."""
+        import dask.array as da
+
+        vectors = self._name_vectors()
+        is_raw = {*self._raw_columns.names, *self._table.arrays}.__contains__
+        columns = [self._read_column(name) if is_raw(name) else vectors[name] for name in names]
+        match = partial(row_filter.match_values, names)
+        mask: da.Array = da.map_blocks(match, *columns, meta=np.empty(0, np.bool_))
+        return mask
+
     def to_frame(self) -> dd.DataFrame:
         """Return the raw columns and the target as a Dask DataFrame. Nothing is read yet.
 
@@ -168,14 +242,13 @@ class BaseDataset:
         0    0  drug   61
         1    1   NaN   45
         """
-        names = {"y": self.target or "y", **self._table.roles}
-        vectors = {name: getattr(self, role) for role, name in names.items()}
-        if names["y"] in self._raw_columns.names:
+        target = self.target or "y"
+        if target in self._raw_columns.names:
             raise DataError(
-                f"the target and a feature of {self.url} are both named {names['y']!r}: write it "
+                f"the target and a feature of {self.url} are both named {target!r}: write it "
                 "with another name for the target, target=..."
             )
-        return self._read_table(without_none(vectors), keeps_codes=False)
+        return self._read_table(self._name_vectors(), keeps_codes=False)
 
     def _read_table(self, vectors: Mapping[str, da.Array], keeps_codes: bool) -> dd.DataFrame:
         """Return the raw columns and ``vectors``; see `RawTable.to_frame`."""

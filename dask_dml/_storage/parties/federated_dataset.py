@@ -5,10 +5,10 @@ The module `join` opens the stores and matches their rows by id.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import accumulate, chain, pairwise, starmap
-from typing import TYPE_CHECKING, Any, NoReturn, Self
+from typing import TYPE_CHECKING, Any, NoReturn, Self, TypeAlias
 
 import dask.array as da
 import numpy as np
@@ -38,7 +38,7 @@ from dask_dml._partitions.collections.raw_table import RawTable
 from dask_dml._partitions.values.names import NumberedNames, default_names
 from dask_dml._utils.batches import chunk_edges
 from dask_dml._utils.call_site import warn_at_call_site
-from dask_dml._utils.objects import join_reprs
+from dask_dml._utils.objects import group_by, join_reprs
 from dask_dml.errors import DataError, DataWarning, IncompatibleError
 
 if TYPE_CHECKING:
@@ -46,7 +46,12 @@ if TYPE_CHECKING:
     # slow to import.
     import pandas as pd
 
+    from dask_dml._partitions.values.filters import RowFilter
     from dask_dml._storage.zarr.dataset import Dataset
+
+
+# Says where parties compute. `open_dataset` provides it, since this layer knows no cluster.
+Place: TypeAlias = Callable[[Parties], Placement]
 
 
 @dataclass(frozen=True)
@@ -80,6 +85,9 @@ class JoinedDataset(DatasetView):
 
         @property
         def owners(self) -> tuple[Party, ...]: ...
+
+        @property
+        def _place(self) -> Place | None: ...
 
     def __array__(self, *args: object, **kwargs: object) -> NoReturn:
         raise IncompatibleError(
@@ -154,6 +162,27 @@ class JoinedDataset(DatasetView):
             )
         stored = self.grid.row_chunks
         return merge_tiny_chunks(choose_row_chunks(np.sort(rows), stored, max(stored)))
+
+    def _match(self, row_filter: RowFilter) -> NDArray[np.bool_]:
+        """Have the parties test their own columns, and combine their answers in this process."""
+        if self.parties is None:
+            return super()._match(row_filter)
+        assert self._place is not None
+        reader = self._place(self.parties).reader
+        by_holders = group_by(row_filter.columns, self._list_holders)
+        is_one_test = len(by_holders) == 1
+        mask = np.zeros(self.n_rows, np.bool_)
+        for test in [row_filter] if is_one_test else row_filter.split():
+            answers = (
+                np.asarray(Placement(reader, holders).pin(self._match_lazily(test, names)))
+                for holders, names in by_holders.items()
+            )
+            mask |= np.all(list(answers), axis=0)
+        return mask
+
+    def _list_holders(self, column: str) -> tuple[str, ...]:
+        """Return the party that holds a raw column, for each row chunk."""
+        return self.chunk_owners
 
     def _fetch(self, values: ArrayLike, placement: Placement) -> ArrayLike:
         """Read a lazy column at the parties that hold its rows. Other values are passed through."""
@@ -251,6 +280,7 @@ class OwnedDataset(JoinedDataset):
     _part_columns: tuple[RawColumns, ...]
     _chunk_regions: tuple[int, ...]
     _warning: _SingleWarning = field(default_factory=_SingleWarning)
+    _place: Place | None = None
 
     @property
     def owners(self) -> tuple[Party, ...]:
@@ -289,6 +319,24 @@ class OwnedDataset(JoinedDataset):
     def chunk_owners(self) -> tuple[str, ...]:
         """For each row chunk, the name of the party that holds its target."""
         return tuple(parties[self.target_part].name for parties in self.chunk_parties)
+
+    def _find_part(self, column: str) -> int:
+        """Return the position in each region of the party with a raw column, or with the target."""
+        stores = [party.dataset for party in self.regions[0]]
+        for part, (own, store) in enumerate(zip(self._part_columns, stores, strict=True)):
+            if column in own.names or column in store.unencoded_columns:
+                return part
+        return self.target_part
+
+    def _list_holders(self, column: str) -> tuple[str, ...]:
+        part = self._find_part(column)
+        return tuple(parties[part].name for parties in self.chunk_parties)
+
+    def _read_column(self, name: str) -> da.Array:
+        part = self._find_part(name)
+        if name not in self._part_columns[part].names:
+            return super()._read_column(name)
+        return self._table.read_column(name, self.parts[part], self._part_columns[part])
 
     def _select(self, columns: RawColumns) -> OwnedDataset:
         coded = {name for own in self._part_columns for name in own.categorical}
@@ -505,6 +553,7 @@ class JoinedRows(JoinedDataset):
     _chunk_owners: tuple[str, ...]
     layout: Layout = "horizontal"
     _warning: _SingleWarning = field(default_factory=_SingleWarning)
+    _place: Place | None = None
 
     @property
     def chunk_owners(self) -> tuple[str, ...]:

@@ -26,6 +26,7 @@ import pyarrow.csv
 from numpy.typing import NDArray
 
 from dask_dml._partitions.collections.file_parts import CsvPart, File, FilePartition
+from dask_dml._partitions.values.filters import ALL_ROWS, RowFilter
 from dask_dml._partitions.values.parse_text import FALSE, TRUE
 from dask_dml._tables.readers.file_schema import (
     VERBATIM,
@@ -33,7 +34,6 @@ from dask_dml._tables.readers.file_schema import (
     CsvOptions,
     convert_column,
 )
-from dask_dml._tables.readers.filters import ALL_ROWS, RowFilter
 from dask_dml._utils.resources import release_arrow_memory
 from dask_dml.errors import IngestError
 

@@ -20,7 +20,7 @@ import pyarrow as pa
 from dask.utils import natural_sort_key
 
 from dask_dml._partitions.collections.file_parts import File, map_files, pack_mask
-from dask_dml._tables.readers.filters import Condition, RowFilter
+from dask_dml._partitions.values.filters import Condition, RowFilter
 from dask_dml._tables.readers.table_formats import DELTA_LOG, EXPORT_ADVICE
 from dask_dml._utils.objects import group_by
 from dask_dml.errors import IngestError

@@ -35,6 +35,7 @@ from dask_dml._partitions.values.dtypes import (
     category_name,
     is_sparse,
 )
+from dask_dml._partitions.values.filters import Filters, parse_filters
 from dask_dml._partitions.values.notation import as_attrs, get_decimals, get_notations
 from dask_dml._storage.remote_access import options_of
 from dask_dml._storage.zarr.dataset import Dataset
@@ -60,7 +61,6 @@ from dask_dml._tables.readers.column_storage import (
     open_column,
 )
 from dask_dml._tables.readers.file_schema import CsvOptions, unique_names
-from dask_dml._tables.readers.filters import Filters, parse_filters
 from dask_dml._tables.readers.listing import Format, describe_files, list_files
 from dask_dml._tables.readers.read_frame import open_tables
 from dask_dml._utils.call_site import warn_at_call_site

@@ -27,10 +27,10 @@ from dask.utils import natural_sort_key
 from fsspec.utils import glob_translate
 
 from dask_dml._partitions.collections.file_parts import File, is_object_store, map_files
+from dask_dml._partitions.values.filters import ALL_ROWS, RowFilter
 from dask_dml._partitions.values.parse_warnings import warn_of_data
 from dask_dml._storage.remote_access import explain_access_errors, options_of
 from dask_dml._tables.readers.delta import is_delta_table, list_delta_files
-from dask_dml._tables.readers.filters import ALL_ROWS, RowFilter
 from dask_dml._tables.readers.table_formats import refuse_versioned_tables
 from dask_dml._utils.objects import shorten_list
 from dask_dml._utils.paths import without_secrets

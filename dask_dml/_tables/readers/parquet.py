@@ -28,9 +28,9 @@ from dask_dml._partitions.collections.file_parts import (
     split_file,
 )
 from dask_dml._partitions.values.dtypes import factorize_dictionaries
+from dask_dml._partitions.values.filters import RowFilter
 from dask_dml._partitions.values.notation import ATTRIBUTE
 from dask_dml._tables.readers.file_schema import ColumnType, convert_column, unique_names
-from dask_dml._tables.readers.filters import RowFilter
 from dask_dml._utils.resources import release_arrow_memory
 from dask_dml.errors import IngestError
 

@@ -22,6 +22,7 @@ from dask_dml._faults.scope import using_cluster
 from dask_dml._partitions.collections.compute import compute, compute_sum, key_about
 from dask_dml._partitions.collections.file_parts import CsvPart, File, FilePartition, map_files
 from dask_dml._partitions.collections.partition_size import check_parts_fit
+from dask_dml._partitions.values.filters import ALL_ROWS, Filters, RowFilter, parse_filters
 from dask_dml._partitions.values.notation import Notation, as_attrs
 from dask_dml._partitions.values.parse_text import (
     MISSING_MARKS,
@@ -40,7 +41,6 @@ from dask_dml._tables.readers.file_schema import (
     keep_verbatim,
     summarize_column,
 )
-from dask_dml._tables.readers.filters import ALL_ROWS, Filters, RowFilter, parse_filters
 from dask_dml._tables.readers.listing import (
     COMPRESSIONS,
     SUFFIXES,

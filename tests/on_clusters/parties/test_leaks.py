@@ -773,6 +773,15 @@ def test_a_disturbed_tree_leaks_nothing_and_does_not_change(
     assert model_score == pytest.approx(score(expected, federation))
 
 
+@parametrize("federation", LAYOUTS)
+@pytest.mark.exhaustive
+def test_a_filter_discloses_only_which_rows_match(watched, federation):
+    with watched.watch():
+        selected = federation.open("label").filter([("a", ">", 0.3), ("b", "<", 0.8)])
+    watched.assert_no_leak(federation)
+    assert selected.n_rows == len(MATCHED.query("a > 0.3 and b < 0.8"))
+
+
 # -- a whole study --------------------------------------------------------------------------------
 
 

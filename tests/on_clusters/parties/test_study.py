@@ -5,6 +5,7 @@ import os
 import platform
 import runpy
 import shlex
+import shutil
 import subprocess
 import sys
 import threading
@@ -24,6 +25,7 @@ from support.study import make_broker
 import dask_dml as dml
 from dask_dml._study.policy import PERMISSIONS
 from dask_dml.datasets import flights
+from dask_dml.decomposition import PCA
 from dask_dml.linear_model import LogisticRegression
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.filterwarnings("ignore:.* needs counts in bins")]
@@ -75,12 +77,22 @@ def main(ds):
     for solver in ("auto", "lbfgs"):
         dml.save(LogisticRegression(solver=solver, tol=1e-12, max_iter=1000).fit(ds), solver)
 """
+PCA_SCRIPT = """
+import numpy as np
+from dask_dml.decomposition import PCA
+
+def main(ds):
+    np.save("variances.npy", PCA(3).fit(ds).explained_variance_)
+"""
 
 
 class Deployment:
-    """Each site has a folder, and a namespace from which packets reach only the broker's port."""
+    """Each site has a folder, and a namespace from which packets reach only one port.
 
-    def __init__(self, folder, resources):
+    That is the port of the broker or, if the broker has a ``url`` of its own, of a proxy.
+    """
+
+    def __init__(self, folder, resources, url="tls://{host}:4222"):
         self.folder = folder
         self.resources = resources
         networks = [resources.enter_context(network_namespace(number)) for number in range(3)]
@@ -101,13 +113,14 @@ class Deployment:
                 "-c",
                 "echo 0 | tee /proc/sys/net/ipv4/conf/*/rp_filter",
             )
-        roster = [f'broker = "tls://{self.host}:{PORT}"', 'ca = "broker.crt"', "[parties]"]
+        roster = [f'broker = "{url.format(host=self.host)}"', 'ca = "broker.crt"', "[parties]"]
         for site in SITES:
             (folder / site).mkdir()
             with chdir(folder / site):
                 roster.append(f'{site} = "{call_json("study", "keygen", site)["public_key"]}"')
         (folder / "study.toml").write_text("\n".join(roster))
         self.broker = resources.enter_context(ExitStack())
+        self.proxy = resources.enter_context(ExitStack())
         self.make_certificate()
 
     def make_certificate(self):
@@ -121,6 +134,23 @@ class Deployment:
         command = [make_broker()._program, "-a", self.host, "-p", str(PORT), *tls.split()]
         self.broker.enter_context(run_daemon(command, log))
         wait_until(lambda: "Server is ready" in log.read_text(), "the broker listens")
+
+    def start_websocket_broker(self):
+        tls = 'tls { cert_file: "broker.crt", key_file: "broker.key" }'
+        settings = f'listen: "127.0.0.1:-1"\nwebsocket {{ listen: "{self.host}:443", {tls} }}'
+        (self.folder / "broker.conf").write_text(settings)
+        self.broker.enter_context(
+            run_daemon([make_broker()._program, "-c", "broker.conf"], self.folder / "broker.log")
+        )
+
+    def start_proxy(self, *settings):
+        self.proxy.close()
+        program = shutil.which("tinyproxy") or pytest.skip("this needs the package tinyproxy-bin")
+        lines = [f"Listen {self.host}", f"Port {PORT}", "BasicAuth clinic hunter2", *settings]
+        (self.folder / "proxy.conf").write_text("\n".join(lines) + "\n")
+        log = self.folder / "proxy.log"
+        self.proxy.enter_context(run_daemon([program, "-d", "-c", "proxy.conf"], log))
+        wait_until(lambda: "Accepting connections" in log.read_text(), "the proxy listens")
 
     def at(self, site, command):
         """Return a command that runs at a site, where the other sites' folders are empty."""
@@ -155,6 +185,18 @@ class Deployment:
 def deployment(tmp_path):
     with ExitStack() as resources:
         yield Deployment(tmp_path, resources)
+
+
+@pytest.fixture
+def behind_proxy(tmp_path):
+    with ExitStack() as resources:
+        deployment = Deployment(tmp_path, resources, url="wss://{host}")
+        (tmp_path / "analysis.py").write_text(PCA_SCRIPT)
+        rng = np.random.default_rng(0)
+        for site in SITES:
+            X = rng.normal(size=(200, 120))
+            dml.write_dataset(tmp_path / site / "store.zarr", X, X[:, 0])
+        yield deployment
 
 
 def finish(processes):
@@ -238,7 +280,8 @@ def test_unscaled_flights_with_other_blas_kernels_at_each_site(deployment):
     (deployment.folder / "analysis.py").write_text(FLIGHTS_SCRIPT)
     deployment.start_broker()
     kernels = zip(SITES, BLAS_KERNELS[platform.machine()], strict=True)
-    finish([deployment.start_site(site, OPENBLAS_CORETYPE=kernel) for site, kernel in kernels])
+    flag = "--allow=per-party"  # Some carriers use only one or two of the airports.
+    finish([deployment.start_site(site, flag, OPENBLAS_CORETYPE=each) for site, each in kernels])
 
     pooled = dml.ingest(
         table, deployment.folder / "pooled", "late", drop=["origin"], categorical=["carrier"]
@@ -261,3 +304,44 @@ def test_a_site_does_not_talk_to_a_broker_that_is_not_the_rosters(deployment, fl
     assert process.returncode == 1
     assert "KY sent nothing" in error
     assert "check `broker` and `ca` in the roster" in error
+
+
+def test_sites_behind_a_proxy_finish_despite_a_late_broker_a_restart_and_a_slow_uplink(
+    behind_proxy,
+):
+    deployment = behind_proxy
+    shaping = "tc qdisc add dev cable root tbf rate 500kbit burst 16kb latency 200ms"
+    ip("netns", "exec", deployment.namespaces["KY"], *shaping.split())
+    deployment.start_proxy("ConnectPort 443")
+    proxy = {"HTTPS_PROXY": f"http://clinic:hunter2@{deployment.host}:{PORT}", "no_proxy": ""}
+    proxy["https_proxy"] = proxy["HTTPS_PROXY"]
+    processes = [deployment.start_site(site, "--timeout=120", **proxy) for site in SITES]
+    for process in processes:
+        assert any("waiting for the message broker" in line for line in process.stderr)
+    deployment.start_websocket_broker()
+    deployment.wait_for("PCA", processes)
+    deployment.start_proxy("ConnectPort 443")
+    finish(processes)
+
+    expected = PCA(3).fit(deployment.open_with_owners()).explained_variance_
+    for site in SITES:
+        np.testing.assert_allclose(np.load(deployment.folder / site / "variances.npy"), expected)
+    slow, fast = (
+        json.loads((deployment.folder / site / "study-log.jsonl").read_text().splitlines()[-1])
+        for site in SITES[:2]
+    )
+    assert 400_000 < slow["n_bytes"] < 1.5 * fast["n_bytes"]
+
+
+@pytest.mark.parametrize(
+    ("password", "port", "message"),
+    [("guess123", 443, "the proxy wants a password"), ("hunter2", 563, "the proxy answers 403")],
+)
+def test_a_proxy_that_refuses_is_named_without_the_password(behind_proxy, password, port, message):
+    behind_proxy.start_proxy(f"ConnectPort {port}")
+    proxy = f"http://clinic:{password}@{behind_proxy.host}:{PORT}"
+    process = behind_proxy.start_site("KY", https_proxy=proxy, no_proxy="")
+    _, error = process.communicate()
+    assert process.returncode == 1
+    assert message in error
+    assert password not in error

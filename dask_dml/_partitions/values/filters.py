@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 from decimal import Decimal
 from functools import reduce
-from typing import TypeAlias, cast
+from typing import Any, TypeAlias, cast
 
 import numpy as np
 import pandas as pd
@@ -125,6 +125,10 @@ class RowFilter:
         """The names of the columns that are tested."""
         return sorted({condition.column for each in self.alternatives for condition in each})
 
+    def split(self) -> list[RowFilter]:
+        """Return a filter for each alternative."""
+        return [RowFilter([conditions]) for conditions in self.alternatives]
+
     def without(self, names: Collection[str]) -> RowFilter:
         """Drop the conditions on some columns."""
         return RowFilter(
@@ -160,6 +164,15 @@ class RowFilter:
                         )
                     mask &= np.asarray(bound.evaluate(values).fill_null(False))
         return np.asarray(masks.any(axis=0))
+
+    def match_values(self, names: Sequence[str], *columns: Any) -> NDArray[np.bool_]:
+        """Like `match`, for NumPy or pandas arrays."""
+        arrays = {}
+        for name, values in zip(names, columns, strict=True):
+            array = pa.array(pd.Series(values))
+            is_coded = pa.types.is_dictionary(array.type)
+            arrays[name] = array.cast(array.type.value_type) if is_coded else array
+        return self.match(arrays, len(columns[0]))
 
     def for_statistics(
         self, schema: pa.Schema, is_reliable: Callable[[Condition], bool] = lambda _: True
@@ -254,6 +267,8 @@ def _convert_values(values: pa.Array, dtype: pa.DataType) -> pa.Array:
         values = _parse_times(values, zone=getattr(dtype, "tz", None))
     elif pa.types.is_decimal(dtype):  # The float 19.99 stands for the decimal that it prints as.
         values = pa.array([text and Decimal(text) for text in values.cast(pa.string()).to_pylist()])
+    elif pa.types.is_boolean(values.type) and pa.types.is_floating(dtype):
+        values = values.cast(dtype)  # A dataset holds booleans as floats.
     elif is_text or pa.types.is_decimal(values.type):
         values = _parse_text(values.cast(pa.string()), dtype)
     pc.equal(pa.nulls(len(values), dtype), values)  # This raises if the types do not go together.
