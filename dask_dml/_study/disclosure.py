@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 from dask_dml._engine.query import Block, Query
 from dask_dml._numerics.matrix.categorical import CategoricalBlock
 from dask_dml._numerics.matrix.sampling import rank_rows
+from dask_dml._partitions.blocks.parties.access import MIN_GROUP_ROWS
 from dask_dml._partitions.collections.compute import compute
 from dask_dml._study.exit import Exit, Topic, fingerprint
 from dask_dml._utils.hashing import hash_value
@@ -121,10 +122,7 @@ class DisclosureRules:
         """Divide the cells by a selection, given the positions of its rows in this site's store."""
         topic = Topic("a selection", n_rows)
         self._exit.check(topic)
-        number = len(self._sizes)
-        repeats = np.bincount(rows, minlength=len(self._cells)).astype(np.uint64)
-        divided = rank_rows(rank_rows(self._cells, number) + repeats, number)
-        cells = np.where(repeats > 0, divided, self._cells)
+        cells = self._divide_cells(rows)
         with self._exit.failing_together():
             description = self._describe_cells(cells)
         if not self._exit.is_unanimous(topic.name, description):
@@ -137,6 +135,24 @@ class DisclosureRules:
         self._sizes.append(n_rows)
         if self._weight is not None:
             self._stored_weights.add(hash_value(self._weight[rows]))
+
+    def check_filter(self, columns: Collection[str], rows: NDArray[np.int64]) -> None:
+        """Raise at this site alone, before the number of the rows that meet a filter leaves it."""
+        for column in self._secrets.rare_categories.keys() & set(columns):
+            hidden = shorten_list(self._secrets.rare_categories[column])
+            self._exit.require_own(
+                "rare-categories",
+                f"a filter tests {column!r}, and fewer than {self._min_rows} rows of this site "
+                f"have {hidden}: merge or drop these values and ingest again",
+            )
+        if len(rows) >= self._min_rows:  # Of fewer, all sites are told only that.
+            self._describe_cells(self._divide_cells(rows))
+
+    def _divide_cells(self, rows: NDArray[np.int64]) -> NDArray[np.uint64]:
+        number = len(self._sizes)
+        repeats = np.bincount(rows, minlength=len(self._cells)).astype(np.uint64)
+        divided = rank_rows(rank_rows(self._cells, number) + repeats, number)
+        return np.where(repeats > 0, divided, self._cells)
 
     def _describe_cells(self, cells: NDArray[np.uint64]) -> list[object]:
         """Return what all sites must have in common, or raise if a cell is too small."""
@@ -210,15 +226,17 @@ class DisclosureRules:
     ) -> RevealingColumns:
         """Pool this site's `CountValues`. The masks have one more entry, for the target."""
         *features, target = counts
+        # A subgroup with few events is common, so only the store is held to the full limit.
+        min_target_rows = self._min_rows if self._secrets.has_rare_target else MIN_GROUP_ROWS
         is_rare_here = np.append(
             _mark_features(names, self._secrets.rare_categories)
             | [is_rare(each, self._min_rows) for each in features],
-            self._secrets.has_rare_target and is_rare(target, self._min_rows),
+            is_rare(target, min_target_rows),
         )
         if is_rare_here.any():
             self._exit.needed.add("rare-categories")
         is_refused = is_rare_here & ("rare-categories" not in self._exit.policy.allows)
-        constants = list(map(_get_constant, features))
+        constants = list(map(_get_constant, counts))
         prints = np.array(list(map(fingerprint, constants)), np.int64)
         varies = np.array([not constant for constant in constants])
         n_refusing, n_varying, all_prints = self._exit.compare(
@@ -226,8 +244,8 @@ class DisclosureRules:
         )
         is_one_constant = (n_varying == 0) & (all_prints == len(self._exit.parties) * prints)
         is_local = (n_varying < _MIN_SITES) & ~is_one_constant
-        is_local |= _mark_features(names, self._local_columns)
-        return RevealingColumns(n_refusing > 0, np.append(is_local, False))
+        is_local[:-1] |= _mark_features(names, self._local_columns)
+        return RevealingColumns(n_refusing > 0, is_local)
 
     def use_columns(self, names: Sequence[str], counts: Sequence[ValueCounts]) -> None:
         """Raise IncompatibleError at all sites if totals of these features need a permission."""

@@ -197,7 +197,10 @@ class Site(PartyReader):
                 "--allow rare-categories"
             )
         listed = (store.classes for store in self._stores.values())
-        return sorted({label for own in listed if own is not None for label in own.tolist()})
+        classes = [own.tolist() for own in listed if own is not None]
+        if list_local_columns([{"y": own} for own in classes]):
+            self.exit.require("per-party", "a class that only one or two sites have")
+        return sorted({label for own in classes for label in own})
 
     def _count_labels(self, party: str, labels: da.Array) -> dict[Any, int]:
         topic = Topic("a stratified split", {party: len(labels)})
@@ -247,7 +250,8 @@ class _StudyRows(JoinedRows):
 
     def _match(self, row_filter: RowFilter) -> NDArray[np.bool_]:
         """Each site tests its own rows. Of the others, it learns only how many match."""
-        site_exit = _get_site().exit
+        site = _get_site()
+        site_exit = site.exit
         spans = self.party_rows
         own = spans.get(site_exit.party, range(0))
         mask = np.zeros(self.n_rows, np.bool_)
@@ -260,6 +264,7 @@ class _StudyRows(JoinedRows):
         with site_exit.failing_together():
             if own:
                 (mask[own.start : own.stop],) = compute(lazy[own.start : own.stop])
+            site.rules.check_filter(row_filter.columns, self._positions[mask])
             n_own = int(mask.sum())
             if 0 < n_own < site_exit.policy.min_rows:
                 site_exit.needed.add("resampling")

@@ -31,9 +31,10 @@ from dask_dml._partitions.collections.raw_table import RawTable
 from dask_dml._storage.zarr.dataset import Dataset, list_classes
 from dask_dml._study.disclosure import StoreSecrets, count_values, is_rare
 from dask_dml._study.exit import Exit, expect
+from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.context import set_within
 from dask_dml._utils.objects import shorten_list
-from dask_dml.errors import IncompatibleError
+from dask_dml.errors import DataWarning, IncompatibleError
 
 _TARGET_DTYPES = {"b": "bool", "i": "int64", "u": "int64", "f": "float64"}  # All else is text.
 _MAX_CHUNKS = 100_000
@@ -67,6 +68,12 @@ def exchange_stores(exit: Exit, store: Dataset) -> tuple[dict[str, SiteStore], S
         )
     exit.require_rows(exit.party, store.n_rows)
     stored_columns = store._raw_columns
+    if unencoded := store.unencoded_columns:
+        warn_at_call_site(
+            f"a study leaves out the dates and text in {shorten_list(unencoded)}: to use them, "
+            "ingest them as numbers, or with categorical=[...]",
+            DataWarning,
+        )
     # A store may also list values of rows that were dropped. Those are never named.
     category_counts = _count_categories(store, stored_columns)
     min_rows = exit.policy.min_rows
@@ -110,7 +117,7 @@ def exchange_stores(exit: Exit, store: Dataset) -> tuple[dict[str, SiteStore], S
     weight = store.sample_weight
     stores[exit.party] = replace(
         stores[exit.party],
-        _matrix=widen_integers(rearrange(store.X, stored_columns, columns)),
+        _matrix=widen_integers(rearrange(store._matrix, stored_columns, columns)),
         y=store.y.astype(target_dtype),
         sample_weight=None if weight is None else weight.astype(np.float64),
     )

@@ -218,7 +218,12 @@ class Profile(Printed):
             f"in {len(self.features.blocks):,} row blocks"
         )
         columns = self.columns.dropna(axis=1, how="all") if self.omissions else self.columns
-        tables = (columns, self.categories, self.times, self.class_fractions, self.target)
+        # If a study does not compare its sites, their only block would repeat the first row.
+        n_shown = 1 if self.omissions and len(self.features.blocks) == 1 else None
+        targets = (
+            each[:n_shown] for each in (self.class_fractions, self.target) if each is not None
+        )
+        tables = (columns, self.categories, self.times, *targets)
         sentences = self.outliers["words"][: self._max_rows].tolist()
         if len(sentences) < len(self.outliers):
             sentences.append(f"... and {len(self.outliers) - len(sentences):,} more in .outliers")

@@ -65,7 +65,7 @@ def add_indicator(ds):
     return pipeline.fit(ds.select(["age", "height"]))
 
 
-@pytest.mark.slow(quick_cases=3, ci_cases=14)
+@pytest.mark.slow(quick_cases=3, ci_cases=15)
 @pytest.mark.parametrize(
     ("main", "flags", "message"),
     [
@@ -75,6 +75,9 @@ def add_indicator(ds):
         (add_indicator, ["rare-categories", "per-party"], "missingindicator_height"),
         (lambda ds: fit(ds, "ward"), ["rare-categories", "per-party"], "ward=secret: merge"),
         (lambda ds: fit(ds, "clinic"), ["per-party"], "clinic=north.* few sites"),
+        (lambda ds: fit(ds, y=1.0 * (NUMBER == 7)), ["rare-categories", "per-party"], "the target"),
+        (lambda ds: fit(ds, y=1.0 * (NUMBER >= 800)), ["per-party"], "the target"),
+        (lambda ds: ds.filter([("ward", "!=", "a")]), ["rare-categories"], "tests 'ward'"),
         (lambda ds: fit(ds, "beds"), ["per-party"], "beds"),
         (lambda ds: StandardScaler().fit(ds.select(["scanned", "ward"])), ["per-party"], "scanned"),
         (lambda ds: [fit(ds), fit(ds[3:])], ["resampling", "per-party"], "fewer than 10 rows"),
@@ -104,6 +107,13 @@ def test_only_a_site_with_small_cells_must_allow_them(sites):
     run_study(
         lambda ds: [fit(ds), fit(ds[3:])], sites, allow=["per-party"], policies=policies
     ).list_results()
+
+
+@pytest.mark.slow
+def test_dates_do_not_keep_a_site_from_joining(tmp_path):
+    write_sites(tmp_path, TABLE.assign(day=np.datetime64("2027-01-01") + NUMBER))
+    with pytest.warns(dml.errors.DataWarning, match="leaves out the dates and text in day"):
+        run_study(fit, tmp_path, allow=[]).list_results()
 
 
 @pytest.mark.slow
