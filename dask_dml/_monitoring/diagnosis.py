@@ -17,6 +17,7 @@ from dask_dml._faults.fault_events import (
     TOO_LATE,
 )
 from dask_dml._topologies.topology import TrainingPlan
+from dask_dml._utils.objects import shorten_list
 
 # `diagnose` reports a delay only if it lasts at least `_MIN_LOST_S` seconds and takes at least
 # `_MIN_LOST_FRACTION` of the fit's time.
@@ -57,6 +58,7 @@ class Diagnosis(tuple[Finding, ...]):
 
 
 LONG_STEPS = "steps that are too long"
+_LOST_WORKERS = "lost workers"  # They are reported even if they have cost no time.
 _ADVICE = {
     "faulty worker": "The fit has redone its work without it, but later calls will use it again: "
     "retire it, and check its memory, its libraries and its copy of the data. Then fit any "
@@ -68,7 +70,7 @@ _ADVICE = {
     "Runtime(consistency='bounded', staleness=1)",
     "late changes": "Retire this worker, or make the others wait for it: "
     "Runtime(consistency='bounded', staleness=4)",
-    "lost workers": "Check the logs of these workers: they were killed, ran out of memory, "
+    _LOST_WORKERS: "Check the logs of these workers: they were killed, ran out of memory, "
     "or their machines were preempted",
     "busy workers": "Check for other jobs on these workers and machines, and fit when they are "
     "done or on dedicated workers",
@@ -104,7 +106,7 @@ def diagnose(
     findings = [
         Finding(cause, evidence, _advise(cause, has_plan), float(lost_s))
         for cause, evidence, lost_s in symptoms
-        if lost_s >= min_s
+        if lost_s >= min_s or cause == _LOST_WORKERS
     ]
     # The sort is stable, so findings with an infinite `lost_s` keep the order of their detection.
     findings.sort(key=lambda finding: -finding.lost_s)
@@ -158,14 +160,14 @@ def _detect_bad_updates(history: pd.DataFrame, faults: pd.DataFrame) -> Iterator
 def _detect_repeated_work(faults: pd.DataFrame) -> Iterator[_Symptom]:
     """Split the cost of faults between workers that were lost, and those that were only late."""
     costly = faults[faults["cost_s"] > 0.0].sort_values("cost_s")
-    departures = faults[faults["kind"].isin([*LOSSES, "driver-lost"])]
+    departures = faults[faults["kind"].isin([*LOSSES, "worker-out-of-memory", "driver-lost"])]
     is_of_lost_worker = costly["worker"].isin(departures["worker"])
 
-    of_lost_workers = costly[is_of_lost_worker]
-    repeated_s = of_lost_workers["cost_s"].sum()
-    addresses = ", ".join(sorted(set(of_lost_workers["worker"])))
-    evidence = f"repeating the work of {addresses} took {repeated_s:.1f} s; see faults_"
-    yield _Symptom("lost workers", evidence, repeated_s)
+    if not departures.empty:
+        repeated_s = costly["cost_s"][is_of_lost_worker].sum()
+        addresses = shorten_list(sorted(set(departures["worker"])))
+        evidence = f"repeating the work of {addresses} took {repeated_s:.1f} s; see faults_"
+        yield _Symptom(_LOST_WORKERS, evidence, repeated_s)
 
     of_late_workers = costly[~is_of_lost_worker & costly["kind"].isin(_LATE)]
     if not of_late_workers.empty:

@@ -8,6 +8,8 @@ import sys
 import threading
 import time
 import weakref
+from contextvars import copy_context
+from functools import partial
 from typing import TYPE_CHECKING, Any, TextIO
 
 from dask_dml._engine.loop import Event, FitEnded, FitStarted, RoundEnded, RunSpec, StageStarted
@@ -216,11 +218,15 @@ class _BarHandler(logging.Handler):
         super().__init__(logging.WARNING)
         self._bar = bar
         self._is_over = threading.Event()
+        # Jupyter finds the cell of an output in the context. Faults are logged by the thread of
+        # Dask's client, whose own context is that of the cell that made the client.
+        self._context = copy_context()
         for logger in _FIT_LOGGERS:
             logger.addHandler(self)
         for logger in _DASK_LOGGERS:
             logger.addFilter(_should_log)
-        threading.Thread(target=self._tick, name="dml-progress", daemon=True).start()
+        tick = partial(self._context.copy().run, self._tick)
+        threading.Thread(target=tick, name="dml-progress", daemon=True).start()
 
     def end(self) -> None:
         """Stop the timer thread and restore the loggers."""
@@ -231,7 +237,7 @@ class _BarHandler(logging.Handler):
             logger.removeFilter(_should_log)
 
     def emit(self, record: logging.LogRecord) -> None:
-        self._bar.write(record.getMessage(), file=_stream())
+        self._context.copy().run(self._bar.write, record.getMessage(), file=_stream())
 
     def _tick(self) -> None:
         """Redraw the bar regularly, so that its clock keeps running during long rounds."""

@@ -8,11 +8,13 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pandas as pd
 from numpy.typing import NDArray
+from sklearn.base import BaseEstimator
 from sklearn.calibration import calibration_curve
 from sklearn.metrics import confusion_matrix, roc_auc_score, roc_curve
 
 from dask_dml._compat.stdlib import ordering_catchers
 from dask_dml._partitions.collections.conversion import compute_known_columns
+from dask_dml._utils.pipelines import iter_steps
 from dask_dml.metrics._labels import Label, get_positive_index, is_guess, warn_of_guess
 
 if TYPE_CHECKING:
@@ -38,7 +40,9 @@ def require_matplotlib() -> None:
 
 
 def plot_history(
-    history: pd.DataFrame, faults: pd.DataFrame | None = None, ax: Axes | None = None
+    history: pd.DataFrame | BaseEstimator,
+    faults: pd.DataFrame | None = None,
+    ax: Axes | None = None,
 ) -> Axes:
     """Plot the objective in each training round, and mark where workers left or joined.
 
@@ -47,10 +51,10 @@ def plot_history(
 
     Parameters
     ----------
-    history : DataFrame
-        The `history_` of a fitted estimator.
+    history : estimator or DataFrame
+        A fitted model, a pipeline that ends in one, or its `history_`.
     faults : DataFrame, optional
-        The `faults_` of the same estimator.
+        The `faults_` of the same fit. By default, those of the model.
     ax : matplotlib Axes, optional
         Where to draw. By default, a new figure is created.
 
@@ -63,9 +67,12 @@ def plot_history(
     >>> from dask_dml.linear_model import LogisticRegression
     >>> from dask_dml.metrics import plot_history
     >>> model = LogisticRegression().fit([[0.0], [1.0], [2.0], [3.0]], [0, 1, 0, 1])
-    >>> plot_history(model.history_, model.faults_).get_xlabel()
+    >>> plot_history(model).get_xlabel()
     'round'
     """
+    if isinstance(history, BaseEstimator):
+        *_, model = iter_steps(history)
+        return plot_history(model.history_, model.faults_ if faults is None else faults, ax)
     ax = _axes(ax)
     from matplotlib.ticker import EngFormatter, MaxNLocator
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import re
 import threading
+from contextvars import Context, ContextVar
 from functools import partial, partialmethod
 from types import SimpleNamespace
 
@@ -81,6 +82,23 @@ def test_warnings_of_the_fit_appear_once_beside_the_bar(shown, rows):
     text = shown()
     assert text.count("one was lost") == 1
     assert "Restarting" not in text
+
+
+def test_a_fault_that_another_thread_logs_is_written_in_the_context_of_the_fit(rows, monkeypatch):
+    cell = ContextVar("cell", default="that of the client")  # as in ipykernel
+    cells = []
+    monkeypatch.setattr(tqdm, "write", lambda *_, **__: cells.append(cell.get()))
+
+    def warn(event):
+        if isinstance(event, FitStarted):
+            log = logging.getLogger("dask_dml._faults.monitor_client").warning
+            thread = threading.Thread(target=Context().run, args=(log, "one was lost"))
+            thread.start()
+            thread.join()
+
+    cell.set("that of the fit")
+    LogisticRegression(callbacks=[ProgressBar(), warn]).fit(*rows)
+    assert cells == ["that of the fit"]
 
 
 def test_trees_are_counted_and_a_validation_set_may_end_them_early(shown, rows):

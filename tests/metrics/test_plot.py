@@ -8,7 +8,9 @@ import numpy as np
 import pandas as pd
 import pytest
 from matplotlib.figure import Figure
+from sklearn.base import BaseEstimator
 from sklearn.metrics import roc_auc_score
+from sklearn.pipeline import make_pipeline
 
 from dask_dml.metrics._plot import plot_calibration, plot_confusion, plot_history, plot_roc
 
@@ -47,6 +49,13 @@ def test_rounds_on_a_sample_have_a_line_of_their_own(ax):
     assert whole.get_xydata().tolist() == [[2, 3]]
     assert sampled.get_xydata().tolist() == [[0, 9], [1, 4]]
     assert sampled.get_label() == "on a subsample"
+
+
+def test_a_pipeline_gives_the_history_and_the_faults_of_its_model(ax):
+    model = make_pipeline(BaseEstimator())
+    model[-1].history_ = HISTORY
+    model[-1].faults_ = FAULTS
+    assert texts(plot_history(model, ax=ax))[-1] == "1 worker joined"
 
 
 def test_faults_are_marked_where_they_were_noticed(ax):
