@@ -193,9 +193,9 @@ class Link:
                 p.name: p.session.messages.pop(number).content for p in self._peers.values()
             }
             self._is_waiting = False
-        messages = {party: bytes(received.get(party, sent[party])) for party in self.parties}
-        for each in messages.values() if is_for_all else ():
-            self.view = hashlib.blake2b(each, key=self.view, digest_size=VIEW_BYTES).digest()
+            messages = {party: bytes(received.get(party, sent[party])) for party in self.parties}
+            for each in messages.values() if is_for_all else ():
+                self.view = hashlib.blake2b(each, key=self.view, digest_size=VIEW_BYTES).digest()
         return messages
 
     def leave(self, patience_s: float) -> None:
