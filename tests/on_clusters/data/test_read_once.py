@@ -6,9 +6,11 @@ import signal
 import dask
 import numpy as np
 import pytest
+from distributed import Client
 from sklearn.base import clone
 from support.clusters import kill, workers_of
 from support.counted_partitions import FITS, LENGTHS, CountedPartitions
+from support.memory import LittleRoom
 
 import dask_dml as dml
 from dask_dml._distributed.executor import ClusterExecutor
@@ -66,10 +68,24 @@ def test_a_worker_may_die_before_the_fit_takes_its_chunks(client, tmp_path, monk
 
 
 @each_kind
-def test_partitions_beyond_memory_wait_on_disk(client, tmp_path, fill_memory, name):
+def test_partitions_beyond_memory_wait_on_disk(tmp_path, name):
+    model, prepare = FITS[name]
+    partitions = CountedPartitions(tmp_path)
+    with Client(n_workers=1, threads_per_worker=2, dashboard_address=":0") as client:
+        client.register_plugin(LittleRoom())
+        fitted = clone(model).fit(**prepare(partitions.frame))
+        assert partitions.take_counts() == [1] * len(LENGTHS)
+        assert_same_as_local(fitted, name, tmp_path)
+
+
+@each_kind
+def test_a_partition_that_leaves_a_full_worker_is_read_at_most_once_more(
+    client, tmp_path, fill_memory, name
+):
     model, prepare = FITS[name]
     partitions = CountedPartitions(tmp_path)
     fill_memory()
     fitted = clone(model).fit(**prepare(partitions.frame))
-    assert partitions.take_counts() == [1] * len(LENGTHS)
+    # Timing decides which worker reads a partition first, and so whether it has to move.
+    assert set(partitions.take_counts()) <= {1, 2}
     assert_same_as_local(fitted, name, tmp_path)
