@@ -29,7 +29,7 @@ class StudySite(PartyAccess, Protocol):
     def explain_refusal(self, permission: Literal["histograms", "per-party"]) -> str:
         """Say who does not give a permission, or return "" if all do."""
 
-    def find_refused_features(self, executor: Executor) -> NDArray[np.bool_]:
+    def select_refused_features(self, executor: Executor) -> NDArray[np.bool_]:
         """Return a mask of the features, and last the target, of which no totals are allowed."""
 
 

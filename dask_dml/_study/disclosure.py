@@ -221,7 +221,7 @@ class DisclosureRules:
 
     # -- columns ----------------------------------------------------------------------------
 
-    def find_revealing(
+    def select_revealing(
         self, names: Sequence[str], counts: Sequence[ValueCounts]
     ) -> RevealingColumns:
         """Pool this site's `CountValues`. The masks have one more entry, for the target."""
@@ -249,7 +249,7 @@ class DisclosureRules:
 
     def use_columns(self, names: Sequence[str], counts: Sequence[ValueCounts]) -> None:
         """Raise IncompatibleError at all sites if totals of these features need a permission."""
-        revealing = self.find_revealing(names, counts)
+        revealing = self.select_revealing(names, counts)
         labels = np.array([*names, "the target"])
         if rare := labels[revealing.is_rare].tolist():
             hidden = [

@@ -150,11 +150,13 @@ class Site(PartyReader):
         """Say who does not give a permission, or return "" if all do."""
         return self.exit.explain_refusal(permission)
 
-    def find_refused_features(self, executor: Executor) -> NDArray[np.bool_]:
+    def select_refused_features(self, executor: Executor) -> NDArray[np.bool_]:
         """Return a mask of the features, and last the target, of which no totals are allowed."""
         assert isinstance(executor, StudyExecutor)
-        found = self.rules.find_revealing(executor.source.feature_names, executor.count_values())
-        return found.is_rare | (found.is_local & bool(self.explain_refusal("per-party")))
+        revealing = self.rules.select_revealing(
+            executor.source.feature_names, executor.count_values()
+        )
+        return revealing.is_rare | (revealing.is_local & bool(self.explain_refusal("per-party")))
 
     def run(self, party: str, function: Callable[..., Any], *arguments: Any) -> Any:
         """Stand in for the few functions that the package calls at a single party."""

@@ -64,7 +64,7 @@ class BrokerConnection:
         patience_s: float = CONNECT_S,
         ping_s: int = _PING_S,
     ) -> None:
-        proxy = _find_proxy(url)
+        proxy = _get_proxy(url)
         is_proxied = bool(proxy) and url.startswith("wss://")
         try:
             self._client = make_client(proxy if is_proxied else "")
@@ -183,7 +183,7 @@ class BrokerConnection:
         logger.debug("message broker: %s", _explain(error))
 
 
-def _find_proxy(url: str) -> str:
+def _get_proxy(url: str) -> str:
     """Return the URL of the proxy that the environment names for a broker, or ""."""
     proxy = getproxies().get("https", "")
     if not proxy or proxy_bypass(urlsplit(url).netloc.rpartition("@")[2]):

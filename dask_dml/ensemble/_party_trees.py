@@ -69,7 +69,7 @@ def _lay_out_sides(n_bytes: int) -> BinLayout:
 
 
 @dataclass(frozen=True)
-class _FindSides(Phase):
+class _ComputeSides(Phase):
     """Computes the sides of one party's splits. The other bits are 0, so that a sum has all."""
 
     layout: BinLayout | None
@@ -125,7 +125,7 @@ class PartyBinners:
             known_nbytes=tuple(np.minimum(dense_nbytes, source.column_block_nbytes).tolist()),
         )
 
-    def ask_for_sides(self, splits: Splits) -> list[_FindSides]:
+    def ask_for_sides(self, splits: Splits) -> list[_ComputeSides]:
         """Give each party its own splits, and no others."""
         features = splits.table[:, _kernels.SPLIT_COLUMN]
         n_bytes = max(len(features) - 1, 0) // _BYTE_BITS + 1
@@ -134,7 +134,7 @@ class PartyBinners:
             numbers = np.flatnonzero(holds[features])
             own_features = holds.cumsum()[features[numbers]] - 1
             bitsets = splits.bitsets[numbers]
-            phases.append(_FindSides(layout, n_bytes, numbers, own_features, bitsets))
+            phases.append(_ComputeSides(layout, n_bytes, numbers, own_features, bitsets))
         return phases
 
     def restate(self, trees: Trees) -> GrownTrees:
@@ -285,7 +285,7 @@ class InPhases(QueryWrapper[Any]):
     def phases(self, edges: tuple[int, ...]) -> Self:
         return self
 
-    def scores_phase(self, column_block: int) -> _FindSides:
+    def scores_phase(self, column_block: int) -> _ComputeSides:
         return self.binners.ask_for_sides(self._splits)[column_block]
 
     def target_phase(self) -> _AtTarget:
@@ -397,7 +397,7 @@ def predict_at_parties(
     ]
     sides = [
         map_row_blocks(
-            partial(_find_sides, binner, find),
+            partial(_compute_sides, binner, find),
             part.rechunk({0: shorter}, method="tasks"),
             np.uint8,
             (n_bytes,),
@@ -416,7 +416,7 @@ def predict_at_parties(
     return placement.pin(predictions.rechunk({0: lengths}, method="tasks"))
 
 
-def _find_sides(binner: Binner | None, find: _FindSides, X: BlockMatrix) -> Sides:
+def _compute_sides(binner: Binner | None, find: _ComputeSides, X: BlockMatrix) -> Sides:
     return find(X if binner is None else binner(X))
 
 

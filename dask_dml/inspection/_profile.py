@@ -335,7 +335,7 @@ def _profile_at_parties(dataset: JoinedRows) -> Profile:
             omissions.append(f"The sites are not compared: that {refusal}.")
             is_by_party = False
         with open_party_sums(Rows(dataset, y).source()) as sums:
-            is_refused = site.find_refused_features(sums.executor)
+            is_refused = site.select_refused_features(sums.executor)
         spans = dataset._raw_columns.locate_features()
         refused = [name for name, span in spans.items() if is_refused[span].any()]
         if 0 < len(refused) < len(spans):

@@ -320,7 +320,7 @@ class OwnedDataset(JoinedDataset):
         """For each row chunk, the name of the party that holds its target."""
         return tuple(parties[self.target_part].name for parties in self.chunk_parties)
 
-    def _find_part(self, column: str) -> int:
+    def _get_part_index(self, column: str) -> int:
         """Return the position in each region of the party with a raw column, or with the target."""
         stores = [party.dataset for party in self.regions[0]]
         for part, (own, store) in enumerate(zip(self._part_columns, stores, strict=True)):
@@ -329,11 +329,11 @@ class OwnedDataset(JoinedDataset):
         return self.target_part
 
     def _list_holders(self, column: str) -> tuple[str, ...]:
-        part = self._find_part(column)
+        part = self._get_part_index(column)
         return tuple(parties[part].name for parties in self.chunk_parties)
 
     def _read_column(self, name: str) -> da.Array:
-        part = self._find_part(name)
+        part = self._get_part_index(name)
         if name not in self._part_columns[part].names:
             return super()._read_column(name)
         return self._table.read_column(name, self.parts[part], self._part_columns[part])
