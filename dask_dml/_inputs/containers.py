@@ -709,7 +709,16 @@ class PartyColumns(Stored[OwnedDataset]):
         counterparts = {
             owner.name: first[j].name for region in others for j, owner in enumerate(region)
         }
-        return Ownership(run_id, columns, self.values.target_party.name, counterparts)
+        lookalikes = self.values._group_lookalikes()
+        return Ownership(
+            fit=run_id,
+            columns=columns,
+            target=self.values.target_party.name,
+            counterparts=counterparts,
+            store_words={
+                store.party: tuple(sorted(store.words)) for group in lookalikes for store in group
+            },
+        )
 
     def map(self, function: RowFunction) -> da.Array:
         """Have each party compute its part of a sum, which the holder of the target adds up."""

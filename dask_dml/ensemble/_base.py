@@ -354,9 +354,9 @@ class TreeEstimator(RunParameters, Estimator):
         return TrainedEnsemble(solver, state, binned)
 
     def _record_owners(self, rows: Rows, run_id: str) -> None:
-        """Remember which party holds which features, if these have stayed with their parties."""
+        """Remember the parties' columns, and their features if these have stayed with them."""
         dataset = rows.pinned_columns
-        self._ownership = None if dataset is None else rows.container.record_ownership(run_id)
+        self._ownership = rows.container.record_ownership(run_id)
         self._slice_owner = None
         self._party_features = () if dataset is None else tuple(dataset._locate_parts())
 

@@ -92,13 +92,13 @@ class _Ranges(NamedTuple):
 
     def divide(self, answer: Csr) -> _Ranges:
         """Replace the chosen ranges with their parts."""
-        found = answer.tocoo()
-        parents = self.chosen[found.row]
+        counted = answer.tocoo()
+        parents = self.chosen[counted.row]
         shifts = self.n_free_bits[parents] - _DIGIT_BITS
-        new_starts = self.starts[parents] + (found.col.astype(np.uint64) << shifts)
+        new_starts = self.starts[parents] + (counted.col.astype(np.uint64) << shifts)
         starts = np.append(np.delete(self.starts, self.chosen), new_starts)
         n_free_bits = np.append(np.delete(self.n_free_bits, self.chosen), shifts)
-        counts = np.append(np.delete(self.counts, self.chosen), found.data)
+        counts = np.append(np.delete(self.counts, self.chosen), counted.data)
         order = np.argsort(starts)
         return _Ranges(starts[order], n_free_bits[order], counts[order], self.chosen[:0])
 
@@ -198,14 +198,14 @@ def count_thresholds(
             ranges = unfinished.pop(column).divide(answer)
             if column in categories:
                 needed = np.arange(len(ranges.counts))
-                found: Array | None = _to_values(ranges.starts)
+                edges: Array | None = _to_values(ranges.starts)
             else:
-                needed, found = _bin_ranges(ranges, n_drawn, max_bins, min_samples)
+                needed, edges = _bin_ranges(ranges, n_drawn, max_bins, min_samples)
             ranges = ranges.choose(needed)
             if len(ranges.chosen):
                 unfinished[column] = ranges
-            elif found is not None:
-                thresholds[column] = found
+            elif edges is not None:
+                thresholds[column] = edges
     return thresholds
 
 

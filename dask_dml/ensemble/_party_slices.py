@@ -10,6 +10,7 @@ import numpy as np
 from dask_dml._partitions.collections.raw_columns import RawColumns
 from dask_dml._storage.parties.ownership import Slicing
 from dask_dml._utils.objects import without_keys
+from dask_dml.errors import IncompatibleError
 
 
 class TreeSlicing(Slicing):
@@ -21,6 +22,11 @@ class TreeSlicing(Slicing):
     @staticmethod
     def select(model: dict[str, Any], owner: str) -> dict[str, Any]:
         ownership = model["ownership"]
+        if "party_features" not in model:
+            raise IncompatibleError(
+                f"{model['estimator']}.save(owner={owner!r}): the fit pooled the parties' columns; "
+                "open the stores with owners=, or leave owner out to save the whole model"
+            )
         features = model["party_features"][list(ownership.columns).index(owner)]
         bins = model["bins"]
         trees = model["trees"]

@@ -385,8 +385,8 @@ def predict_at_parties(
 ) -> da.Array:
     """Lazily compute ``convert(raw predictions)`` at the party with the target."""
     binners = PartyBinners(ensemble.binner, dataset)
-    finders = binners.ask_for_sides(binners.restate(ensemble.trees).splits)
-    n_bytes = finders[0].n_bytes
+    phases = binners.ask_for_sides(binners.restate(ensemble.trees).splits)
+    n_bytes = phases[0].n_bytes
 
     # The sides of a large model can take far more memory than the rows, so these are cut shorter.
     lengths = dataset.grid.row_chunks
@@ -397,12 +397,12 @@ def predict_at_parties(
     ]
     sides = [
         map_row_blocks(
-            partial(_compute_sides, binner, find),
+            partial(_compute_sides, binner, phase),
             part.rechunk({0: shorter}, method="tasks"),
             np.uint8,
             (n_bytes,),
         )
-        for part, binner, find in zip(dataset.parts, binners.own, finders, strict=True)
+        for part, binner, phase in zip(dataset.parts, binners.own, phases, strict=True)
     ]
     predictions = add_at_parties(
         sides,
@@ -416,8 +416,8 @@ def predict_at_parties(
     return placement.pin(predictions.rechunk({0: lengths}, method="tasks"))
 
 
-def _compute_sides(binner: Binner | None, find: _ComputeSides, X: BlockMatrix) -> Sides:
-    return find(X if binner is None else binner(X))
+def _compute_sides(binner: Binner | None, phase: _ComputeSides, X: BlockMatrix) -> Sides:
+    return phase(X if binner is None else binner(X))
 
 
 def _read_sides(trees: Trees) -> Trees:

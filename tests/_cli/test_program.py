@@ -78,8 +78,8 @@ def test_a_usage_error_of_a_light_command_imports_no_models_and_no_other_command
 def test_a_whole_path_on_two_workers(stores, tmp_path):
     """A command that starts a cluster finds the same bits as without."""
     model = tmp_path / "m.zarr"
-    found = call_json("fit", stores / "two.zarr", "--model", model, "--C", "1", "--workers", "2")
-    assert found["stopped"] == "converged"
+    result = call_json("fit", stores / "two.zarr", "--model", model, "--C", "1", "--workers", "2")
+    assert result["stopped"] == "converged"
     coef = dml.load_model(stores / "two-model.zarr").coef_
     assert dml.load_model(model).coef_.tobytes() == coef.tobytes()
 

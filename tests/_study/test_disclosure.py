@@ -174,9 +174,9 @@ def test_an_ordinary_analysis_needs_no_flag_and_matches_statsmodels(sites):
 
     formula = "ill ~ dose + C(diabetes, Treatment('severe'))"
     expected = smf.logit(formula, TABLE[TABLE["age"] >= 50]).fit(disp=False, tol=1e-14)
-    found = summary.coefficients.dropna().iloc[[0, 2, 3, 1]]
-    np.testing.assert_allclose(found["estimate"], expected.params, atol=1e-8)
-    np.testing.assert_allclose(found["std_error"], expected.bse, atol=1e-8)
+    fitted = summary.coefficients.dropna().iloc[[0, 2, 3, 1]]
+    np.testing.assert_allclose(fitted["estimate"], expected.params, atol=1e-8)
+    np.testing.assert_allclose(fitted["std_error"], expected.bse, atol=1e-8)
     assert summary.references == ("diabetes=severe",)
     assert "1 not defined because of collinear" in repr(summary)
 

@@ -18,6 +18,7 @@ from dask_dml.ensemble import (
     _party_bins,
 )
 from dask_dml.errors import DataError, DataWarning, IncompatibleError
+from dask_dml.linear_model import LogisticRegression
 from dask_dml.metrics import evaluate
 from dask_dml.model_selection import cross_val_score, train_test_split
 
@@ -200,6 +201,32 @@ def test_a_forest_of_the_pooled_table_predicts_at_the_parties(stores, new_stores
 def test_other_parties_than_in_the_fit_are_named(model, new_stores, parties, message):
     with pytest.raises(DataError, match=message):
         model.predict(join({party: new_stores[party] for party in parties}))
+
+
+@pytest.mark.parametrize("owners", [None, ["bank", "shop"]])
+@pytest.mark.parametrize("estimator", [make_model("label"), LogisticRegression()])
+def test_swapped_stores_whose_columns_look_alike_are_noticed(tmp_path, estimator, owners):
+    X = np.random.default_rng(0).normal(size=(200, 4))
+    y = X[:, 0] > X[:, 3]
+
+    def write(first, second, target=None):
+        paths = [tmp_path / f"{name}.zarr" for name in (first, second)]
+        dml.write_dataset(paths[0], X[:, :2], target, ids=np.arange(200))
+        dml.write_dataset(paths[1], X[:, 2:], None, ids=np.arange(200))
+        return paths
+
+    def predict(paths):
+        return np.asarray(model.predict(dml.open_dataset(paths, join="id", owners=owners)))
+
+    dataset = dml.open_dataset(write("loans_may", "sales_may", y), join="id", owners=owners)
+    clone(estimator).fit(dataset).save(tmp_path / "model.zarr")
+    model = dml.load_model(tmp_path / "model.zarr")
+    for paths in (write("loans_june", "sales_june"), write("first", "second", y)):
+        np.testing.assert_array_equal(predict(paths), model.predict(dataset))
+        with pytest.raises(DataError, match=r"a store of party '.*in the order of the fit"):
+            predict(paths[::-1])
+    with pytest.warns(DataWarning, match="wrong unless they are in the order of the fit"):
+        predict(write("one", "another"))
 
 
 @pytest.mark.parametrize(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
@@ -33,6 +33,17 @@ class Parties(NamedTuple):
 
     def __str__(self) -> str:
         return join_reprs(self.names)
+
+
+@dataclass(frozen=True)
+class Lookalike:
+    """A party's store that has as many columns as another's, and default names like it."""
+
+    party: str
+    url: str
+    columns: tuple[int, int]  # (start, stop) in the joined dataset
+    words: frozenset[str]  # those in its URL that are not in the others'
+    is_only_one_with_target: bool
 
 
 class BaseDataset:
@@ -288,6 +299,10 @@ class BaseDataset:
     def _party_columns(self) -> dict[str, tuple[int, int]]:
         """The start and stop of each party's columns, if parties hold different ones."""
         return {}
+
+    def _group_lookalikes(self) -> list[list[Lookalike]]:
+        """Group the stores of parties that could be swapped without any change of the columns."""
+        return []
 
     @property
     def _target_store(self) -> BaseDataset:

@@ -5,6 +5,7 @@ The module `join` opens the stores and matches their rows by id.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import accumulate, chain, pairwise, starmap
@@ -19,7 +20,7 @@ from dask_dml._numerics.matrix.categorical import coded_row_nbytes
 from dask_dml._numerics.matrix.operations import as_dense, stack_columns
 from dask_dml._partitions.blocks.parties.access import MIN_GROUP_ROWS, amounts_error, are_amounts
 from dask_dml._partitions.blocks.parties.results import PartyArray, Placement
-from dask_dml._partitions.collections.base_dataset import BaseDataset, Parties
+from dask_dml._partitions.collections.base_dataset import BaseDataset, Lookalike, Parties
 from dask_dml._partitions.collections.chunking import BlockGrid, Layout, as_html
 from dask_dml._partitions.collections.coded_array import get_group_sizes
 from dask_dml._partitions.collections.dask_arrays import concatenate_columns
@@ -64,6 +65,29 @@ class Party:
     holds_target: bool  # whether the joined dataset uses this party's y, weights and row order
     # Whether only the party's own workers may read its data; see `party_worker_addresses`.
     is_pinned: bool
+
+    @property
+    def has_default_names(self) -> bool:
+        """Whether the columns of the party's store are called x0, x1 and so on."""
+        return self.dataset.feature_names == default_names(self.dataset.n_columns)
+
+
+def _contrast(party: Party, group: Sequence[Party]) -> Lookalike:
+    """Describe what sets a party's store apart from the others of its group."""
+    others = [other.dataset for other in group if other is not party]
+    words = _split_words(party.dataset.url).difference(*(_split_words(each.url) for each in others))
+    has_target = party.dataset.y is not None
+    return Lookalike(
+        party=party.name,
+        url=party.dataset.url,
+        columns=party.columns,
+        words=words,
+        is_only_one_with_target=has_target and all(other.y is None for other in others),
+    )
+
+
+def _split_words(url: str) -> frozenset[str]:
+    return frozenset(re.findall(r"[^\W_]+", url))
 
 
 @dataclass
@@ -309,6 +333,14 @@ class OwnedDataset(JoinedDataset):
     @property
     def _party_columns(self) -> dict[str, tuple[int, int]]:
         return {party.name: party.columns for party in self.owners}
+
+    def _group_lookalikes(self) -> list[list[Lookalike]]:
+        groups = []
+        for region in self.regions:
+            unnamed = [party for party in region if party.has_default_names]
+            by_width = group_by(unnamed, lambda party: party.dataset.n_columns)
+            groups += [group for width, group in by_width.items() if width and len(group) > 1]
+        return [[_contrast(party, group) for party in group] for group in groups]
 
     @property
     def chunk_parties(self) -> list[tuple[Party, ...]]:

@@ -8,11 +8,12 @@ from typing import Any
 
 import numpy as np
 
-from dask_dml._partitions.collections.base_dataset import BaseDataset
+from dask_dml._partitions.collections.base_dataset import BaseDataset, Lookalike
 from dask_dml._partitions.collections.raw_columns import RawColumns
+from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.objects import join_reprs
 from dask_dml._utils.serialization import Encoded, decode
-from dask_dml.errors import DataError, IncompatibleError, StoreFormatError
+from dask_dml.errors import DataError, DataWarning, IncompatibleError, StoreFormatError
 
 SLICE = "model-slice"
 # When a federated model is saved per party, every party gets these entries of the model's state,
@@ -32,6 +33,8 @@ class Ownership:
     target: str
     # For each party of a further region, the party of the first that holds the same columns.
     counterparts: Mapping[str, str] = field(default_factory=dict)
+    # For each party whose store has a `Lookalike`, the words that only its own location had.
+    store_words: Mapping[str, Sequence[str]] = field(default_factory=dict)
 
     @property
     def all_columns(self) -> dict[str, tuple[int, int]]:
@@ -71,6 +74,34 @@ class Ownership:
                     f"{dataset.url}, and had {_describe_columns(*fitted).removeprefix('columns ')} "
                     "in the fit: open the stores in the order of the fit"
                 )
+        for lookalikes in dataset._group_lookalikes():
+            self._check_order(lookalikes)
+
+    def _check_order(self, stores: Sequence[Lookalike]) -> None:
+        """Refuse stores that are evidently swapped, and warn if nothing tells them apart."""
+        unrecognized = []
+        for store in stores:
+            parties = [
+                party for party, words in self.store_words.items() if store.words & {party, *words}
+            ]
+            if not parties and store.is_only_one_with_target and self.target in self.store_words:
+                parties = [self.target]
+            spans = {self.all_columns[party] for party in parties}
+            if len(spans) != 1:
+                unrecognized.append(store.party)
+            elif store.columns not in spans:
+                raise DataError(
+                    f"{store.url} has {_describe_columns(*store.columns)}, but seems to be a store "
+                    f"of {self.describe(parties[0])}: open the stores in the order of the fit, or "
+                    "write them with feature_names"
+                )
+        if len(unrecognized) > 1:
+            warn_at_call_site(
+                f"the stores of {join_reprs(unrecognized)} have equally many unnamed columns, so "
+                "predictions are wrong unless they are in the order of the fit, "
+                f"{join_reprs(self.columns)}: write them with feature_names to have that checked",
+                DataWarning,
+            )
 
 
 def _describe_columns(start: int, stop: int) -> str:
