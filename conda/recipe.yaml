@@ -35,6 +35,7 @@ requirements:
     - distributed >=2026.3,<2026.12
     - fsspec >=2025.3
     - google-crc32c >=1.6,<2
+    - jinja2 >=3.1.2,<4
     - joblib >=1.5,<2
     - lazy-loader >=0.4
     - msgpack-python >=1.0.2,<2

@@ -258,11 +258,12 @@ def _save_plot(result: Profile | Drift, path: str | None) -> None:
 
 @click.command("profile")
 @click.argument("store")
+@click.option("--target", metavar="COLUMN", help="Show how each column bears on this one.")
 @filter_option
 @plot_option
 @cluster_options
 @output_options
-def profile_command(store: str, plot: str | None) -> None:
+def profile_command(store: str, target: str | None, plot: str | None) -> None:
     """Summarize the columns and blocks of a dataset, or of CSV or Parquet files.
 
     This computes the counts, moments and quantiles of numbers, the most frequent categories, the
@@ -272,12 +273,21 @@ def profile_command(store: str, plot: str | None) -> None:
     print_status(f"reading {without_secrets(store)}")
     use_cluster()
     (table,) = _open_sources([store])
-    result = profile(table)
+    result = profile(table, target)
     if table is not store:  # `profile` was given a frame, so it does not know its path.
         result.source = without_secrets(store)
     _save_plot(result, plot)
-    tables = ("columns", "categories", "times", "class_fractions", "target", "outliers", "blocks")
-    fields = {"source": result.source, "n_rows": result.n_rows}
+    tables = (
+        "overview",
+        "columns",
+        "categories",
+        "times",
+        "class_fractions",
+        "target",
+        "outliers",
+        "blocks",
+    )
+    fields = {"source": result.source, "n_rows": result.n_rows, "hints": result.hints}
     print_result(fields | {name: _records(getattr(result, name)) for name in tables}, repr(result))
 
 

@@ -2,6 +2,5 @@
 
 `dashboard_client` sends the history of each running fit to the scheduler a few times per second.
 There, a `Board` keeps the most recent fits, and `DashboardPlugin` serves them as JSON, as
-Prometheus metrics, and as the page `dashboard.html`, which renders them in the browser. A model
-report is the same page saved as a file.
+Prometheus metrics, and as a page. A model report ends with the same cards as that page.
 """

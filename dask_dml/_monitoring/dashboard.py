@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import json
 import math
-import re
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from html import escape
-from importlib.resources import files
 from typing import TYPE_CHECKING, Any
 
 from distributed import Scheduler, SchedulerPlugin
@@ -17,7 +14,8 @@ from tornado.web import Application, RequestHandler
 
 from dask_dml._compat.distributed import extend_metrics
 from dask_dml._compat.scheduler import add_to_menus
-from dask_dml._faults.fault_events import FAULTY, STEPS_TOPIC, TOPIC
+from dask_dml._faults.fault_events import FAULTY, STEPS_TOPIC, TOPIC, WARNING_KINDS
+from dask_dml._html.rendering import render
 from dask_dml._monitoring.job_list import JobList
 from dask_dml._utils.version import __version__
 
@@ -40,9 +38,13 @@ _STATES = {
     "worker-draining": "draining",
     "worker-lost": "lost",
     "worker-evicted": "lost",
-    "worker-left": "lost",
+    "worker-out-of-memory": "lost",
+    "worker-left": "gone",
     FAULTY: "faulty",
 }
+_UNUSED_WORKER = {"computing_s": 0.0, "waiting_s": 0.0, "sending_s": 0.0, "blocks": ""}
+# The page overlays the curves of this many candidates of a search.
+_MAX_CURVES = 8
 NAME = "dml-dashboard"
 _PLOT = "/individual-dml-fits"
 # A response is cached for this many seconds, and shared between all viewers.
@@ -67,9 +69,13 @@ class Board:
         if (stored := self._fits.get(fit["id"])) is not None:
             for name, new_values in fit["rounds"].items():
                 stored["rounds"][name] += new_values
-            fit |= {"rounds": stored["rounds"], "steps": stored["steps"]}
+            fit |= {name: stored[name] for name in ("rounds", "steps", "curves")}
         # A new fit starts without steps, which come from the workers through `note_steps`.
-        self._fits[fit["id"]] = {"steps": {}, **fit, "client": client}
+        self._fits[fit["id"]] = {"steps": {}, "curves": {}, **fit, "client": client}
+        if fit.get("candidate") and fit["rounds"]["round"] and fit["outer_id"] in self._fits:
+            # The search shares these lists of rounds, and keeps them when the fit is pushed out.
+            curves = self._fits[fit["outer_id"]]["curves"]
+            curves.setdefault(fit["candidate"], fit["rounds"])
         while len(self._fits) > _MAX_FITS:
             # A search must not be pushed out by its own fits.
             oldest = next(run for run in self._fits if run != fit["outer_id"])
@@ -91,8 +97,8 @@ class Board:
             if fit["client"] == client and fit["ended_s"] is None:
                 fit |= {"ended_s": time.time(), "reason": "left by its client"}
 
-    def fits(self, present: Collection[str], chosen: str = "") -> list[dict[str, Any]]:
-        """Return the fits, newest first. ``present`` has the addresses of the current workers.
+    def fits(self, present: Collection[str] | None, chosen: str = "") -> list[dict[str, Any]]:
+        """Return the fits, newest first. ``present`` has the scheduler's workers, if there is one.
 
         Only the ``chosen`` fit (by default the newest) is returned in full. The others have just an
         ID, an estimator name and their start and end times. The fits inside a search are not
@@ -160,7 +166,7 @@ class Board:
                 counter.add_metric([kind], n)
             yield counter
 
-    def _complete(self, fit: dict[str, Any], present: Collection[str]) -> dict[str, Any]:
+    def _complete(self, fit: dict[str, Any], present: Collection[str] | None) -> dict[str, Any]:
         """Return a fit's data for the page, with each worker's state and the latest fault events.
 
         This includes events that the scheduler knows of but the client has not reported yet.
@@ -175,23 +181,31 @@ class Board:
             for event in self._events
             if last_reported_s < event["time_s"] <= end_s and event["run"] in ("", fit["id"])
         ]
-        faults = [*fit["faults"], *unreported]
-        workers = _describe_workers(fit, faults, present, end_s)
-        rounds = {name: _thin(values) for name, values in fit["rounds"].items()}
-        return fit | {"faults": faults, "workers": workers, "rounds": rounds}
+        faults = [
+            {**fault, "is_severe": fault["kind"] in WARNING_KINDS}
+            for fault in (*fit["faults"], *unreported)
+        ]
+        curves = list(fit["curves"].items())[-_MAX_CURVES:]
+        return fit | {
+            "faults": faults,
+            "workers": _describe_workers(fit, faults, present, end_s),
+            "rounds": _thin_rounds(fit["rounds"]),
+            "curves": {name: _thin_rounds(rounds) for name, rounds in curves},
+        }
 
 
 def _describe_workers(
     fit: Mapping[str, Any],
     faults: Iterable[Mapping[str, Any]],
-    present: Collection[str],
+    present: Collection[str] | None,
     end_s: float,
 ) -> dict[str, dict[str, Any]]:
-    """Return a fit's workers, each with its asynchronous steps and its state at ``end_s``.
+    """Return the workers of a fit and of the scheduler, each with its state and its steps.
 
-    While a fit runs on the cluster, any of its workers that is not ``present`` is shown as lost.
+    The scheduler decides who is there, since a fit hears of a worker only when a round has ended.
     """
-    workers = {address: dict(worker, state="") for address, worker in fit["workers"].items()}
+    known = dict.fromkeys(present or (), _UNUSED_WORKER) | fit["workers"]
+    workers = {address: dict(worker, state="") for address, worker in known.items()}
     for address in fit["steps"].keys() & workers.keys():
         workers[address]["steps"] = fit["steps"][address]
 
@@ -204,45 +218,23 @@ def _describe_workers(
             continue
         workers[fault["worker"]]["state"] = state
 
-    is_running_on_cluster = fit["ended_s"] is None and fit["is_on_cluster"]
-    if is_running_on_cluster:
-        # "local" is the name under which `LocalExecutor` reports its work.
-        for address in workers.keys() - {*present, "local"}:
-            workers[address]["state"] = "lost"
+    # "local" is the name under which `LocalExecutor` reports its work.
+    absent = () if present is None else workers.keys() - {*present, "local"}
+    for address in absent:
+        if workers[address]["state"] not in ("lost", "gone"):
+            workers[address]["state"] = "gone" if fit["ended_s"] else "lost"
     return workers
 
 
-def fill_page(
-    pages: Iterable[str] = (), data: dict[str, Any] | None = None, title: str = "", more: str = ""
-) -> str:
-    """Return the HTML of the page, with ``pages`` in its navigation bar.
-
-    - ``data``: the contents to embed. If None, the page polls the scheduler for its contents.
-    - ``title``: replaces the page's title, unless it is empty.
-    - ``more``: extra HTML for the end of the body, which a model report uses to render itself.
-    """
-    page = files("dask_dml._monitoring").joinpath("dashboard.html").read_text(encoding="utf-8")
-    page = _embed_json(page, "pages", list(pages), placeholder="[]")
-    page = _embed_json(page, "data", data, placeholder="null")
-    if title:
-        # With a function as the replacement, backslashes in the title stay literal.
-        page = re.sub("<title>.*?</title>", lambda _: f"<title>{escape(title)}</title>", page)
-    before, closing_tag, after = page.rpartition("</body>")
-    return before + more + closing_tag + after
+def fill_page(pages: Iterable[str] = ()) -> str:
+    """Return the HTML of the page, with ``pages`` in its navigation bar. It fetches its content."""
+    return render("dashboard.html", pages=pages)
 
 
-def _embed_json(page: str, element_id: str, value: object, placeholder: str) -> str:
-    """Replace the content of one of the page's script elements."""
-    # Escape "<", because a "</" in the JSON could close the script element early.
-    text = json.dumps(value).replace("<", "\\u003c")
-    return page.replace(f'id="{element_id}">{placeholder}<', f'id="{element_id}">{text}<', 1)
-
-
-def _thin(values: list[Any]) -> list[Any]:
-    """Downsample evenly to at most `_MAX_ROUNDS` values, always keeping the last one."""
-    stride = max(math.ceil(len(values) / _MAX_ROUNDS), 1)
-    newest_first = values[::-stride]
-    return list(reversed(newest_first))
+def _thin_rounds(rounds: Mapping[str, list[Any]]) -> dict[str, list[Any]]:
+    """Downsample evenly to at most `_MAX_ROUNDS` rounds, always keeping the last one."""
+    stride = max(math.ceil(len(rounds["round"]) / _MAX_ROUNDS), 1)
+    return {name: values[::-stride][::-1] for name, values in rounds.items()}
 
 
 class DashboardPlugin(SchedulerPlugin):
@@ -256,7 +248,7 @@ class DashboardPlugin(SchedulerPlugin):
         self._scheduler = scheduler
         self._board = Board()
         self._jobs = JobList(scheduler)
-        self._responses: dict[str, bytes] = {}  # cached JSON, keyed by the selected fit
+        self._responses: dict[tuple[str, str], str] = {}  # by format and selected fit
         self._cached_s = 0.0
         scheduler.handlers["dml_fit"] = self.dml_fit
         server = getattr(scheduler, "http_application", None)
@@ -273,11 +265,9 @@ class DashboardPlugin(SchedulerPlugin):
         if bokeh is not None:
             prefix = bokeh.prefix.rstrip("/")
             pages = add_to_menus(self._scheduler, bokeh, page="dml", plot_path=_PLOT)
-        json_path = f"{prefix}/dml/json"
-        page_pattern = f"{prefix}/(?:dml|{_PLOT.strip('/')})"
         routes: list[Any] = [
-            (json_path, _PageHandler, {"read": self.snapshot, "kind": "application/json"}),
-            (page_pattern, _PageHandler, {"read": lambda _: fill_page(pages)}),
+            (f"{prefix}/dml/(json|html)", _ContentHandler, {"read": self.snapshot}),
+            (f"{prefix}/(?:dml|{_PLOT.strip('/')})", _PageHandler, {"pages": pages}),
         ]
         server.add_application(Application(routes))
 
@@ -306,31 +296,37 @@ class DashboardPlugin(SchedulerPlugin):
         """Mark the running fits of a disconnected client as ended."""
         self._board.forget(client)
 
-    def snapshot(self, chosen: str) -> bytes:
-        """Return the JSON that the page needs to render the jobs and the selected fit."""
+    def snapshot(self, form: str, chosen: str) -> str:
+        """Return the jobs and the selected fit, as "json" or as the "html" of the page."""
         now_s = time.time()
         if now_s > self._cached_s + _CACHE_S:
             self._responses = {}
             self._cached_s = now_s
-        if chosen not in self._responses:
-            fits = self._board.fits(self._scheduler.workers.keys(), chosen)
+        if (form, chosen) not in self._responses:
             content = {
                 "version": __version__,
                 "now_s": now_s,
-                "fits": fits,
+                "fits": self._board.fits(self._scheduler.workers.keys(), chosen),
                 "jobs": self._jobs.read(),
             }
-            self._responses[chosen] = json.dumps(content).encode()
-        return self._responses[chosen]
+            text = json.dumps(content) if form == "json" else render("cluster.html", **content)
+            self._responses[form, chosen] = text
+        return self._responses[form, chosen]
 
 
 class _PageHandler(RequestHandler):
-    """Serves the result of calling ``read`` with the ID of the fit selected in the browser."""
-
-    def initialize(self, read: Callable[[str], str | bytes], kind: str = "text/html") -> None:
-        self._read = read
-        self._kind = kind
+    def initialize(self, pages: list[str]) -> None:
+        self._pages = pages
 
     def get(self) -> None:
-        self.set_header("Content-Type", self._kind)
-        self.write(self._read(self.get_argument("fit", "")))
+        self.write(fill_page(self._pages))
+
+
+class _ContentHandler(RequestHandler):
+    def initialize(self, read: Callable[[str, str], str]) -> None:
+        self._read = read
+
+    def get(self, form: str) -> None:
+        if form == "json":
+            self.set_header("Content-Type", "application/json")
+        self.write(self._read(form, self.get_argument("fit", "")))

@@ -43,9 +43,10 @@ FAULT_COLUMNS = (
 )  # fmt: skip
 # These fields are sent to the dashboard page.
 _SHOWN_COLUMNS = (
-    "round", "time_s", "n_iter", "objective", "validation_loss", "gap", "passes", "bytes", "kind",
+    "round", "time_s", "n_iter", "objective", "validation_loss", "gap", "passes", "kind",
 )  # fmt: skip
 _SHOWN_SIZES = ("n_rows", "n_columns", "n_blocks", "max_iter", "tol")
+_SHOWN_CANDIDATES = 10
 _SHOWN_FAULTS = ("time_s", "kind", "worker", "evidence", "action", "cost_s")
 # The name shown for a round, indexed by the highest derivative that it computes (0, 1 or 2).
 _KINDS = ("sums", "gradients", "Hessians")
@@ -160,6 +161,8 @@ class History:
     estimator: str = ""  # class name
     run_id: str = ""
     outer_id: str | None = None  # the run ID of the call, such as a search, that made this one
+    candidate: str = ""  # the parameters that a search tries in this fit
+    scores: dict[str, list[float]] = field(default_factory=dict)  # of a search, by candidate
     # The start and end of the fit, as Unix timestamps.
     started_s: float = field(default_factory=time.time)
     ended_s: float | None = None
@@ -171,6 +174,8 @@ class History:
     workers: WorkerTimes = field(default_factory=WorkerTimes)
     # The rows of ``history_``, one per round.
     rows: list[dict[str, object]] = field(default_factory=list)
+    best: dict[str, float] | None = None  # of the round with the lowest validation loss
+    sent_bytes: int = 0
     # One entry per fault event.
     faults: list[dict[str, object]] = field(default_factory=list)
     # The solver's name, why it was chosen, and where the fit ran. If the columns are split across
@@ -208,6 +213,13 @@ class History:
         mean_s = float(busy_s.mean())
         max_s = float(busy_s[busiest_index])
         self.add_faults(event.result.faults, event.round)
+        self.sent_bytes += event.result.nbytes
+        if event.validation_loss < (self.best["loss"] if self.best else np.inf):
+            self.best = {
+                "round": event.round,
+                "n_iter": event.n_iter,
+                "loss": event.validation_loss,
+            }
         self.rows.append(
             {
                 "round": event.round,
@@ -251,7 +263,7 @@ class History:
         self.ended_s = time.time()
 
     def describe(self, first: int = 0) -> dict[str, Any]:
-        """Return a JSON-serializable snapshot of the fit, for `dashboard.html` to render.
+        """Return a JSON-serializable snapshot of the fit, for `fit.html` to render.
 
         Only the rounds from index ``first`` onwards are included.
         """
@@ -265,6 +277,10 @@ class History:
             "stage": self.stage,
             "steps_done": self.steps_done,
             "outer_id": self.outer_id,
+            "candidate": self.candidate,
+            "candidates": self._rank_candidates(),
+            "best": plain_json(self.best),
+            "sent_bytes": int(self.sent_bytes),
             "stages_s": self._measure_stages(),
             "where": self.where,
             "is_on_cluster": self.where.startswith("on a cluster"),
@@ -276,6 +292,12 @@ class History:
             "workers": self.workers.describe(),
             "faults": [{name: row[name] for name in _SHOWN_FAULTS} for row in list(self.faults)],
         }
+
+    def _rank_candidates(self) -> list[tuple[str, int, float]]:
+        """Return the name, the number of scores and their mean for a search's best candidates."""
+        # The search adds to the dict in another thread, so it is copied at once.
+        rows = [(name, len(own), sum(own) / len(own)) for name, own in dict(self.scores).items()]
+        return sorted(rows, key=lambda row: -row[2])[:_SHOWN_CANDIDATES]
 
     def add_faults(self, faults: tuple[FaultEvent, ...], number: int) -> None:
         """Record the fault events that occurred in round ``number``."""

@@ -11,7 +11,7 @@ import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal, ParamSpec, TypeVar
 from weakref import ref
 
@@ -43,6 +43,7 @@ class TrackedCall:
     callbacks: Sequence[Callback]  # `history`, any progress bars and the user's callbacks
     bar: DefaultBar | None  # that of the outermost call, if this process shows it
     size: tuple[int, int, int] = (0, 0, 0)  # number of rows, columns and blocks, once known
+    candidate: str = ""  # see `call_as_candidate`
 
     def emit(self, event: Event, *, internal_only: bool = False) -> None:
         """Send an event to the callbacks.
@@ -122,6 +123,23 @@ def report_stage(stage: str, n_done: int = 0, n_total: int = 0) -> None:
         call.emit(StageStarted(call.history.estimator, stage, n_done, n_total), internal_only=True)
 
 
+def report_score(candidate: str, score: float) -> None:
+    """Record the test score of a search's candidate on one fold."""
+    if (call := _get_running_call()) is not None and candidate and math.isfinite(score):
+        scores = call.history.scores
+        scores[candidate] = [*scores.get(candidate, ()), float(score)]
+
+
+def call_as_candidate(candidate: str, function: Callable[[], T]) -> T:
+    """Call a function, whose fits the dashboard is to show as those of a search's candidate."""
+    search = _get_running_call()
+    if search is None:
+        return function()
+    labeled = replace(search, candidate=candidate)
+    with set_within(_current_call, ref(labeled)):
+        return function()
+
+
 @contextmanager
 def track_fits(owner: object) -> Iterator[None]:
     """Track a call that fits many models, such as a search. They give each warning only once."""
@@ -140,6 +158,7 @@ def _start_call(
     bar = None
     if outer is not None:
         history.outer_id = outer.history.outer_id or outer.history.run_id
+        history.candidate = outer.candidate or outer.history.candidate
         bar = outer.bar
         if bar is not None:
             callbacks.append(bar.show_inner_round)

@@ -18,7 +18,7 @@ from dask.delayed import Delayed, delayed
 from numpy.typing import NDArray
 
 from dask_dml._numerics.matrix.categorical import CategoricalBlock
-from dask_dml._numerics.matrix.operations import BlockMatrix, is_csr, stack_rows
+from dask_dml._numerics.matrix.operations import BlockMatrix, is_csr, stack_rows, take_rows
 from dask_dml._numerics.matrix.sampling import choose_rows, draw_sample, rank_rows
 from dask_dml._numerics.matrix.statistics import (
     ColumnStatistics,
@@ -62,6 +62,13 @@ class StatisticsTable(NamedTuple):
         return cls(ColumnStatistics.concatenate(statistics), np.concatenate(quantiles, axis=1))
 
 
+class RowSample(NamedTuple):
+    """Random rows of a table: their ascending positions, and their values by chunk of columns."""
+
+    positions: NDArray[np.int64]
+    parts: list[BlockMatrix]
+
+
 @dataclass(frozen=True)
 class Columns:
     """The name, statistics and quantiles of each column of a whole table.
@@ -76,6 +83,7 @@ class Columns:
     quantiles: Quantiles
     rare_quantiles: Quantiles
     blocks: tuple[StatisticsTable, ...]
+    sample: RowSample | None = None
 
     @property
     def summary(self) -> StatisticsTable:
@@ -100,25 +108,32 @@ def count_sample_rows(n_columns: int) -> int:
     return min(max(_SAMPLE_VALUES // n_columns, _BLOCK_SAMPLE_ROWS), _SAMPLE_ROWS)
 
 
-def summarize(values: da.Array, names: Sequence[str], is_local: bool = False) -> Columns:
-    """Compute the statistics and quantiles of each column of a 2-D dask array, in one pass."""
+def summarize(
+    values: da.Array, names: Sequence[str], is_local: bool = False, n_kept: int = 0
+) -> Columns:
+    """Compute the statistics and quantiles of each column of a 2-D dask array, in one pass.
+
+    The result has a sample of up to ``n_kept`` rows, which depend only on the number of rows.
+    """
     row_chunks, column_chunks = values.chunks
-    n_sampled = count_sample_rows(max(column_chunks))
-    n_sampled_by_chunk = [len(positions) for positions in draw_sample(row_chunks, n_sampled)]
+    drawn = draw_sample(row_chunks, max(count_sample_rows(max(column_chunks)), n_kept))
     starts = chunk_edges(row_chunks)
+    positions = np.concatenate(list(map(np.add, drawn, starts)))
+    kept = choose_rows(rank_rows(positions), n_kept)
     summarize_later = delayed(summarize_block, nout=2, pure=False)
     # Block (i, j) gives `summaries[i][j]` and `sampled_pieces[j][i]`.
     summaries: list[list[Delayed]] = [[] for _ in row_chunks]
     sampled_pieces: list[list[Delayed]] = [[] for _ in column_chunks]
     for (i, j), block in np.ndenumerate(values.to_delayed()):
-        summary, sampled_rows = summarize_later(block, starts[i], n_sampled_by_chunk[i])
+        summary, sampled_rows = summarize_later(block, starts[i], len(drawn[i]))
         summaries[i].append(summary)
         sampled_pieces[j].append(sampled_rows)
     pieces = in_one_layer([piece for column in sampled_pieces for piece in column])
     samples = [delayed(stack_rows)(column) for column in iter_batches(pieces, len(row_chunks))]
     sample_quantiles = [delayed(summarize_sample)(sample) for sample in samples]
-    summaries_by_row, quantiles_by_column = compute_tasks(
-        [summaries, sample_quantiles],
+    kept_rows = [delayed(take_rows)(sample, kept) for sample in samples if n_kept]
+    summaries_by_row, quantiles_by_column, kept_parts = compute_tasks(
+        [summaries, sample_quantiles, kept_rows],
         is_local,
         follow_blocks("reading the blocks", len(row_chunks)),
     )
@@ -132,6 +147,7 @@ def summarize(values: da.Array, names: Sequence[str], is_local: bool = False) ->
         quantiles=Quantiles.concatenate(quantiles),
         rare_quantiles=Quantiles.concatenate(rare_quantiles),
         blocks=blocks,
+        sample=RowSample(positions[kept], kept_parts) if n_kept else None,
     )
 
 
@@ -188,10 +204,23 @@ def summarize_block(X: Any, start: int, n_sampled: int) -> tuple[StatisticsTable
     return StatisticsTable(column_statistics(X), quantiles), sampled_rows[for_table]
 
 
-def count_classes(y: da.Array, classes: Sequence[Hashable]) -> list[list[int]]:
-    """Count the rows of each class in each block."""
-    count = delayed(count_in_block, pure=False)
-    return compute_tasks([count(block, classes) for block in y.to_delayed()], is_local=False)
+def count_classes(
+    y: da.Array, classes: Sequence[Hashable], positions: NDArray[np.int64]
+) -> tuple[list[list[int]], NDArray[Any]]:
+    """Count the rows of each class in each block, and take the labels at ascending positions."""
+    starts = chunk_edges(y.chunks[0])
+    by_block = np.split(positions, np.searchsorted(positions, starts[1:-1]))
+    read = delayed(_count_and_take, pure=False)
+    blocks = zip(y.to_delayed(), map(np.subtract, by_block, starts), strict=True)
+    results = compute_tasks([read(block, classes, rows) for block, rows in blocks], is_local=False)
+    counts, labels = zip(*results, strict=True)
+    return list(counts), np.concatenate(labels)
+
+
+def _count_and_take(
+    y: NDArray[Any], classes: Sequence[Hashable], rows: NDArray[np.int64]
+) -> tuple[list[int], NDArray[Any]]:
+    return count_in_block(y, classes), y[rows]
 
 
 def count_in_block(y: NDArray[Any], classes: Sequence[Hashable]) -> list[int]:

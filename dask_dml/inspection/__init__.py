@@ -1,4 +1,4 @@
-"""Data profiles, drift detection and model reports."""
+"""Data profiles, drift detection, explanations of predictions, and model reports."""
 
 from dask_dml._utils.lazy_import import attach_stub
 

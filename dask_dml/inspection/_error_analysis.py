@@ -11,6 +11,7 @@ import pandas as pd
 from numpy.typing import NDArray
 
 from dask_dml._engine.sums import Collected
+from dask_dml._html.formats import format_number
 from dask_dml._utils.arrays import locate_largest
 from dask_dml._utils.typing import Array
 from dask_dml.inspection._group_errors import average_terms, compare_outputs, detect_biased_groups
@@ -116,18 +117,26 @@ class Constant(NamedTuple):
 
     values: Array
     totals: dict[Any, Any]
+    median: Constant | None = None  # beside the mean, as the baseline of the absolute error
+
+    def describe(self, statistic: str) -> str:
+        """Return a text such as "always the mean, 3.5"."""
+        if len(self.values) > 1:
+            return f"always the {statistic}s"
+        return f"always the {statistic}, {format_number(self.values[0])}"
 
 
 def _evaluate_constant(plan: Plan, blocks: list[Any], totals: Any, outputs: Outputs) -> Any:
     """Return the `Constant` that always predicts the mean, or the quantile, of the targets."""
-    quantiles = None
-    if outputs.quantile is not None:
-        quantiles = compute_exact_quantiles(
-            plan, plan.map(_tabulate_targets, blocks), [outputs.quantile]
-        )
-    values = plan.apply(choose_constant, totals, quantiles)
-    predictions = plan.map(predict_constant, blocks, values)
-    return plan.apply(Constant, values, sum_metrics(plan, predictions, outputs))
+
+    def evaluate(quantiles: Any, median: Any = None) -> Any:
+        values = plan.apply(choose_constant, totals, quantiles)
+        predictions = plan.map(predict_constant, blocks, values)
+        return plan.apply(Constant, values, sum_metrics(plan, predictions, outputs), median)
+
+    targets = plan.map(_tabulate_targets, blocks)
+    quantile = evaluate(compute_exact_quantiles(plan, targets, [outputs.quantile or 0.5]))
+    return evaluate(None, median=quantile) if outputs.quantile is None else quantile
 
 
 def _tabulate_targets(scored: ScoredSamples) -> Tables:
@@ -164,13 +173,23 @@ def describe_metrics(
     ordered = _put_main_metric_first(metrics, totals, outputs)
     loss_name, is_worse = _compare_losses(metrics, outputs)
     unknown = Counter({str(label): count for label, count in overview["unknown"].items()})
+    summary = _summarize(ordered, baseline_description, totals["n_rows"], outputs)
+    median = constant and constant.median and constant.median.describe("median")
+    if median:
+        rmse = metrics["rmse"]
+        summary = (
+            f"{_summarize(ordered, median, totals['n_rows'], outputs)} Its {rmse.name} is "
+            f"{format_number(rmse.model)}, compared with {format_number(rmse.baseline)} for "
+            f"“{baseline_description}”."
+        )
     return {
         "target": target,
         "answer": _name_predicted_quantity(outputs, target),
-        "summary": _summarize(ordered, baseline_description, totals["n_rows"], outputs),
+        "summary": summary,
         "statistic": _name_statistic(outputs),
         "metrics": ordered,
         "constant": baseline_description,
+        "median": median,
         "rows": totals["n_rows"],
         "missing": overview["missing"],
         "unknown": unknown.most_common(),
@@ -237,10 +256,9 @@ def _compare_with_baseline(
         # The R2 of the mean is 0, and should not be displayed as a rounding error such as -2e-16.
         if "r2" in baseline_metrics:
             baseline_metrics["r2"] = round(baseline_metrics["r2"], 9) + 0.0  # and not -0.0
-        if len(constant.values) == 1:
-            description = f"always the {_name_statistic(outputs)}, {_format(constant.values[0])}"
-        else:
-            description = f"always the {_name_statistic(outputs)}s"
+        if constant.median is not None:
+            baseline_metrics["mae"] = finish_metrics(constant.median.totals, outputs)["mae"]
+        description = constant.describe(_name_statistic(outputs))
     rows = {
         key: _MetricRow(name, explanation, model_metrics[key], baseline_metrics[key])
         for key, (name, explanation) in METRIC_TEXTS.items()
@@ -283,12 +301,6 @@ def _compare_losses(metrics: dict[str, _MetricRow], outputs: Outputs) -> tuple[s
     return loss.name, is_worse
 
 
-def _format(number: float) -> str:
-    """Format a number to four significant digits; only tiny numbers get scientific notation."""
-    rounded = float(f"{number:.4g}")
-    return f"{rounded:,.0f}" if abs(rounded) >= 1_000 else f"{rounded:g}"
-
-
 def _summarize(metrics: list[_MetricRow], baseline: str, n_rows: int, outputs: Outputs) -> str:
     """Summarize the model's performance against the baseline in words.
 
@@ -301,14 +313,14 @@ def _summarize(metrics: list[_MetricRow], baseline: str, n_rows: int, outputs: O
             f"compared with {100 * baseline_value:.1f} % for the baseline “{baseline}”."
         )
     summary = (
-        f"Its {name} is {_format(model_value)} on a test set of {n_rows:,} rows, "
-        f"compared with {_format(baseline_value)} for the baseline “{baseline}”."
+        f"Its {name} is {format_number(model_value)} on a test set of {n_rows:,} rows, "
+        f"compared with {format_number(baseline_value)} for the baseline “{baseline}”."
     )
     if outputs.quantile is not None:
         _, _, coverage, baseline_coverage = metrics[1]
         summary += (
-            f" Its coverage is {_format(100 * coverage)} %, where {100 * outputs.quantile:g} % is "
-            "expected."
+            f" Its coverage is {format_number(100 * coverage)} %, where "
+            f"{100 * outputs.quantile:g} % is expected."
         )
         # A constant quantile covers clearly more than its level if many targets are equal to it.
         has_many_ties = baseline_coverage > outputs.quantile + 0.01 + 1.0 / n_rows

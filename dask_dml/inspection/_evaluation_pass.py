@@ -15,7 +15,7 @@ from copy import copy
 from dataclasses import dataclass, replace
 from functools import partial
 from operator import call, getitem
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple, TypeVar, cast
 
 import numpy as np
 import pandas as pd
@@ -51,7 +51,7 @@ from dask_dml._utils.pipelines import list_first_steps
 from dask_dml._utils.resources import n_cores
 from dask_dml._utils.sizes import SizedByAttributes
 from dask_dml._utils.typing import Array
-from dask_dml.errors import DataError
+from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.inspection._error_analysis import analyze_predictions, has_one_target
 from dask_dml.inspection._group_errors import compute_terms
 from dask_dml.metrics._evaluate import (
@@ -65,6 +65,8 @@ from dask_dml.metrics._labels import Label, is_known_class, unknown_classes_erro
 from dask_dml.metrics._nested_models import copy_for_blocks, split_model
 from dask_dml.metrics._outputs import Outputs, describe_outputs
 from dask_dml.metrics._plan import GraphPlan, Plan, ScoredSamples
+
+T = TypeVar("T")
 
 _SAMPLE_ROWS = 5_000
 SHUFFLED_ROWS = 2_000  # for permutation importance
@@ -213,7 +215,7 @@ def run_test_pass(
     X: object,
     y: object = None,
     sample_weight: object = None,
-    target_name: str = "y",
+    target_name: str | None = None,
     pos_label: Label | None = None,
 ) -> EvaluationData:
     """Apply a model to the test set in a single pass; see `dask_dml.write_report`."""
@@ -224,7 +226,7 @@ def run_test_pass(
     steps = FittedSteps(model, pos_label)
     names = get_column_names(opened)
     plan = Plan()
-    test_part = partial(_test_part, steps=steps, names=names)
+    test_part = partial(_test_part, steps=steps, names=names, target_name=target_name)
     outcomes: list[Any]
     weight: ArrayLike | None
     if opened.is_pinned:
@@ -245,7 +247,7 @@ def run_test_pass(
     summary = plan.sum(plan.map(getitem, outcomes, 1))
     overview = plan.call(unwrap_tables, summary)
     results = analyze_predictions(
-        plan, blocks, outputs=steps.outputs, overview=overview, target=target_name
+        plan, blocks, outputs=steps.outputs, overview=overview, target=target_name or "y"
     )
     finish = partial(_finish, outputs=steps.outputs, names=names)
     results, sample = plan.compute(plan.call(finish, results, summary))
@@ -299,8 +301,8 @@ def get_column_names(rows: Rows) -> list[Any]:
 
 
 def _test_local(
-    test_part: Callable[..., _Outcome], rows: Rows, y: ArrayLike, weight: ArrayLike | None
-) -> Iterator[_Outcome]:
+    test_part: Callable[..., T], rows: Rows, y: ArrayLike, weight: ArrayLike | None
+) -> Iterator[T]:
     """Apply ``test_part`` to slices of in-memory data in threads; yield the outcomes in order."""
     X = np.asarray(rows.X) if isinstance(rows.X, list | tuple) else rows.X
     y = plain_values(y, "y")
@@ -308,7 +310,7 @@ def _test_local(
     check_consistent_length(X, y, weight)
     starts = range(0, max(len(y), 1), _PART_ROWS)  # Empty data still has one part.
 
-    def test_from(start: int) -> _Outcome:
+    def test_from(start: int) -> T:
         part = slice(start, start + _PART_ROWS)
         part_weight = take_optional(weight, part)
         return test_part(start, safe_indexing(X, part), y[part], part_weight, n_parts=len(starts))
@@ -319,7 +321,7 @@ def _test_local(
 
 def _test_lazy(
     plan: GraphPlan,
-    test_part: Callable[..., _Outcome],
+    test_part: Callable[..., object],
     rows: Rows,
     y: ArrayLike,
     weight: ArrayLike | None,
@@ -345,6 +347,7 @@ def _test_part(
     *,
     steps: FittedSteps,
     names: Sequence[Any],
+    target_name: str | None,
     n_parts: int,
 ) -> _Outcome:
     """Apply the model to one chunk of the test set, sum the results by category, and sample rows.
@@ -364,11 +367,13 @@ def _test_part(
     terms = compute_terms(scored, steps.outputs)
     summary["uncompared"] = len(y) - int(terms["rows"].sum())
     summary |= sum_by_columns(steps, table, terms)
+    # A step may have been fitted on a table with the target, of which it uses other columns.
+    summary["groups"].pop(target_name, None)
 
     features = table[steps.select_columns(table.columns)]
 
     def draw(rows: NDArray[np.intp], max_rows: int) -> _RankedRows:
-        positions, ranks = _draw_sample_rows(len(rows), number, n_parts)
+        positions, ranks = _draw_sample_rows(len(rows), number, n_parts, _SAMPLE_ROWS)
         kept = rows[positions[:max_rows]]
         like = safe_indexing(X, slice(1))
         return _RankedRows(
@@ -399,23 +404,84 @@ def score_part(
     if not len(y):
         return X, None, summary
 
-    # Attach column names to the block. Without names, the model would convert it to a dense matrix.
-    if type(X) is CategoricalBlock:
-        X = NamedBlock.of_block(X, pd.Index(names, dtype=object))
+    X = name_block(X, names)
     encoded = steps.encode(X)
     scores = np.asarray(compute_scores(steps.last, encoded))
     scored = ScoredSamples(y, scores, weight, predict_labels(steps.decider, encoded))
     return X, scored, summary
 
 
-def _draw_sample_rows(n_rows: int, number: int, n_parts: int) -> tuple[NDArray[np.intp], Array]:
+def name_block(X: object, names: Sequence[Any]) -> object:
+    """Attach names to a block of codes. Without them, a model would make it a dense matrix."""
+    if type(X) is CategoricalBlock:
+        return NamedBlock.of_block(X, pd.Index(names, dtype=object))
+    return X
+
+
+def sample_test_set(
+    model: BaseEstimator, rows: Rows, max_rows: int
+) -> tuple[EvaluationSample, Array | None]:
+    """Read a test set once; return a sample in the order of its rows, and the sample's weights."""
+    y, weight = rows.target_and_weight(model)
+    names = get_column_names(rows)
+    draw = partial(_sample_part, names=names, max_rows=max_rows)
+    plan = Plan()
+    if rows.is_lazy:
+        plan = GraphPlan()
+        parts = _test_lazy(plan, draw, rows, y, weight)
+    else:
+        parts = list(_test_local(draw, rows, y, weight))
+    drawn = plan.compute(plan.sum(parts))
+    if drawn is None:
+        raise DataError("X has no rows: pass a test set")
+    order = np.argsort(drawn.y["position"])
+    vectors = drawn.y[order]
+    table = drawn.table.iloc[order].reset_index(drop=True)
+    rebuild = partial(_from_table, like=drawn.like, names=names)
+    sample = EvaluationSample(table, vectors["y"], rebuild)
+    return sample, None if weight is None else vectors["weight"]
+
+
+def _sample_part(
+    number: int,
+    X: object,
+    y: NDArray[Any],
+    weight: Array | None,
+    *,
+    names: Sequence[Any],
+    max_rows: int,
+    n_parts: int,
+) -> _RankedRows | None:
+    """Draw rows of one chunk. Their ``y`` is a record of position, target and weight."""
+    if not len(y):
+        return None
+    table = to_table(X, names)
+    if table is None:
+        raise IncompatibleError(
+            f"X must be a table or a matrix of at most {_MAX_COLUMNS:,} columns to be shuffled, "
+            f"found shape {np.shape(cast(ArrayLike, X))}: pass the raw columns and a pipeline"
+        )
+    kept, ranks = _draw_sample_rows(len(y), number, n_parts, max_rows)
+    vectors = np.empty(
+        len(kept), [("position", np.int64), ("y", y.dtype, y.shape[1:]), ("weight", float)]
+    )
+    vectors["position"] = (number << 32) + kept
+    vectors["y"] = y[kept]
+    vectors["weight"] = 1.0 if weight is None else weight[kept]
+    like = safe_indexing(name_block(X, names), slice(1))
+    return _RankedRows(ranks, table.iloc[kept], vectors, like, len(y), max_rows)
+
+
+def _draw_sample_rows(
+    n_rows: int, number: int, n_parts: int, max_rows: int
+) -> tuple[NDArray[np.intp], Array]:
     """Return the rows that chunk ``number`` offers for the sample, and their random keys."""
     # Each row gets a random key, and the rows with the smallest keys across all chunks form a
     # uniform sample. The seed is deliberately unusual. Example data is often generated with a seed
     # such as 0, and with the same seed the keys could equal the data's first column.
     keys = np.random.default_rng([_SAMPLE_SEED, number]).random(n_rows)
     # A chunk offers far more than its average contribution, since it may be larger than others.
-    n_kept = min(_SAMPLE_ROWS, 20 * _SAMPLE_ROWS // n_parts + 50)
+    n_kept = min(max_rows, 20 * max_rows // n_parts + 50)
     kept = np.argsort(keys)[:n_kept]
     return kept, keys[kept]
 

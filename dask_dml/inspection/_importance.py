@@ -21,9 +21,9 @@ from sklearn.utils.validation import has_fit_parameter
 from dask_dml._compat.sklearn import safe_indexing
 from dask_dml._monitoring.stages import report_stage
 from dask_dml._partitions.values.dtypes import category_name, factorize
-from dask_dml._partitions.values.names import default_names
 from dask_dml._utils.arrays import locate_largest
 from dask_dml._utils.typing import Array
+from dask_dml.errors import IncompatibleError
 from dask_dml.inspection._error_analysis import RARE_SHARE
 from dask_dml.inspection._evaluation_pass import (
     MISSING,
@@ -31,6 +31,7 @@ from dask_dml.inspection._evaluation_pass import (
     EvaluationSample,
     FittedSteps,
 )
+from dask_dml.inspection._explanations import Explainer, score_shuffled
 from dask_dml.metrics._evaluate import compute_scores
 from dask_dml.metrics._nested_models import iter_layers
 from dask_dml.metrics._table import METRICS
@@ -119,7 +120,8 @@ def compute_feature_importance(
         for name in top_columns
         for grid in _build_grids(steps, sample, name)
     ]
-    shap = _explain_trees(steps, sample, top_columns)
+    averaged_rows = sample.table[:_EFFECT_ROWS]
+    shap = _explain_trees(steps, sample, [each.column for each in importances[:_MAX_EFFECTS]])
     return {
         "rows": len(scored.y),
         "class_loss": _name_class_loss(steps, scored) if steps.is_classifier else None,
@@ -127,6 +129,7 @@ def compute_feature_importance(
         "importances": importances,
         "effect_rows": min(len(sample.y), _EFFECT_ROWS),
         "effects": effects,
+        "average": steps.outputs.convert(_score(steps, sample, averaged_rows)).mean(axis=0),
         "spread": replicates.caption,
         "shap": shap,
     }
@@ -142,19 +145,16 @@ def _compute_permutation_importance(
     """
     table = scored.table
     names = table.columns[_select_shuffled_columns(steps, sample, table)]
-    baseline = _compute_loss(steps, scored, _score(steps, sample, table))
+
+    def compute_loss(shuffled: pd.DataFrame) -> float:
+        return _compute_loss(steps, scored, _score(steps, sample, shuffled))
+
     # The new values come from the random sample, in which no class is overrepresented.
     generator = np.random.default_rng(0)
     donors = [generator.permutation(len(table)) % len(sample.y) for _ in range(_N_SHUFFLES)]
-    importances: list[_Importance] = []
-    for name in names:
-        report_stage("shuffling the columns", len(importances), len(names))
-        rises = []
-        for rows in donors:
-            shuffled = table.copy()
-            shuffled[name] = sample.table[name].take(rows).set_axis(table.index)
-            rises.append(_compute_loss(steps, scored, _score(steps, sample, shuffled)) - baseline)
-        importances.append(_Importance(name, float(np.mean(rises)), float(np.std(rises))))
+    losses = list(score_shuffled(compute_loss, table, names, sample.table, donors))
+    rises = np.array(losses) - compute_loss(table)
+    importances = map(_Importance, names, rises.mean(axis=1), rises.std(axis=1))
     return sorted(importances, key=lambda importance: -importance.mean)
 
 
@@ -579,37 +579,29 @@ def _explain_trees(
     last = steps.last
     if not (hasattr(last, "shap_values") and columns):
         return None
+    label = steps.outputs.pos_label
+    if steps.is_classifier and label is None:
+        label = pd.Series(sample.y).mode()[0]
+    try:
+        explainer = Explainer.of(steps, list(sample.table.columns), label)
+    except IncompatibleError:  # The features cannot be traced to the columns.
+        return None
     table = sample.table[:_SHAP_ROWS]
-    shap_values = np.asarray(last.shap_values(steps.encode(sample.rebuild(table))))
-    shap_values, label = _select_explained_class(steps, sample, shap_values)
-    features = getattr(last, "feature_names_in_", list(default_names(shap_values.shape[1])))
-    column_names = [str(name) for name in table.columns]
-    # A column may be encoded as several features, whose SHAP values are added up.
-    sources = np.array([_infer_source_column(str(feature), column_names) for feature in features])
+    values = explainer.explain(sample.rebuild(table))
     explanations = [
         {
             "column": str(name),
-            "values": shap_values[:, sources == str(name)].sum(axis=1),
+            "values": values[:, table.columns.get_loc(name)],
             "ranks": _rank_values(steps, table[name]),
         }
         for name in columns
     ]
-    unit = _UNITS.get(getattr(last, "_link", ""), "score")
-    return {"rows": len(table), "class": label, "unit": unit, "columns": explanations}
-
-
-def _select_explained_class(
-    steps: FittedSteps, sample: EvaluationSample, shap_values: Array
-) -> tuple[Array, str]:
-    """Return the SHAP values of one class, shape (n, p), and its label; "" for a regressor."""
-    if shap_values.ndim == 3:
-        classes, counts = np.unique(sample.y, return_counts=True)
-        most_frequent = classes[counts.argmax()]
-        class_index = int(np.flatnonzero(steps.last.classes_ == most_frequent)[0])
-        return shap_values[:, :, class_index], str(most_frequent)
-    if steps.outputs.pos_label is not None:
-        return steps.outputs.orient(shap_values), str(steps.outputs.pos_label)
-    return shap_values, ""
+    return {
+        "rows": len(table),
+        "class": "" if label is None else str(label),
+        "unit": _UNITS.get(getattr(last, "_link", ""), "score"),
+        "columns": explanations,
+    }
 
 
 def _rank_values(steps: FittedSteps, column: pd.Series[Any]) -> NDArray[np.floating] | None:
@@ -618,17 +610,3 @@ def _rank_values(steps: FittedSteps, column: pd.Series[Any]) -> NDArray[np.float
     if values is None:
         values = steps.read_numbers(column)
     return None if values is None else pd.Series(values).rank(pct=True).to_numpy()
-
-
-def _infer_source_column(feature: str, columns: Sequence[str]) -> str:
-    """Return the input column behind a feature name like "country=NL" or "encoder__country_NL".
-
-    The longest matching name wins. If none matches, the feature's own name is returned.
-    """
-    plain = feature.rpartition("__")[2]
-    matches = []
-    for name in columns:
-        prefixes = tuple(name + separator for separator in "=:._ ")
-        if name in (feature, plain) or plain.startswith(prefixes):
-            matches.append(name)
-    return max(matches, key=len, default=feature)

@@ -3,23 +3,27 @@
 from __future__ import annotations
 
 import operator
+import reprlib
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial, reduce
 from os import PathLike
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import numpy as np
 import pandas as pd
+import scipy.sparse
 from numpy.typing import ArrayLike, NDArray
 
 from dask_dml._engine.query import Block
+from dask_dml._html.rendering import render
 from dask_dml._inputs.rows import Rows, open_rows
 from dask_dml._monitoring.stages import with_progress
-from dask_dml._numerics.matrix.operations import BlockMatrix
+from dask_dml._numerics.matrix.operations import BlockMatrix, as_csr, as_dense
 from dask_dml._numerics.matrix.statistics import ColumnStatistics, indicator_statistics
 from dask_dml._partitions.collections.base_dataset import BaseDataset
 from dask_dml._partitions.collections.integer_features import widen_integers
-from dask_dml._partitions.collections.raw_columns import name_categories
+from dask_dml._partitions.collections.raw_columns import RawColumns, name_categories
 from dask_dml._runtime.party_sums import SelectMatrix, describe_columns, open_party_sums
 from dask_dml._runtime.study import get_site
 from dask_dml._storage.parties.federated_dataset import JoinedRows
@@ -36,9 +40,11 @@ from dask_dml._tables.block_statistics import (
     summarize,
     summarize_sample,
 )
+from dask_dml._tables.encoding.summaries import count_drawn_rows
 from dask_dml._utils.display import Printed
-from dask_dml._utils.objects import join_reprs
+from dask_dml._utils.objects import join_reprs, shorten_reprs
 from dask_dml._utils.paths import without_secrets
+from dask_dml.errors import DataError
 from dask_dml.inspection._column_plots import plot_columns
 from dask_dml.inspection._effects import (
     COHEN,
@@ -46,7 +52,15 @@ from dask_dml.inspection._effects import (
     mean_difference,
     proportion_difference,
 )
-from dask_dml.inspection._raw_columns import RawColumn, read_raw_table
+from dask_dml.inspection._evaluation_pass import get_column_names
+from dask_dml.inspection._overview import (
+    ColumnData,
+    ColumnOverview,
+    Target,
+    describe_column,
+    list_hints,
+)
+from dask_dml.inspection._raw_columns import RawColumn, TableContents, read_raw_table
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -55,6 +69,8 @@ T = TypeVar("T")
 
 _N_CATEGORIES = 10
 _N_PLOTTED = 12
+_N_SHOWN_STATISTICS = 15  # of the target, or its classes
+_MAX_DESCRIBED = 2_000  # columns
 _NUMBER = RawColumn("number")
 _QUANTILES = [f"{100 * rank:g}%" for rank in RANKS[SHOWN_RANKS]]
 
@@ -67,6 +83,13 @@ class Profile(Printed):
     source : str
         Location of the data.
     n_rows : int
+    overview : DataFrame
+        One row for each of the first 2,000 raw columns: its ``kind``, the number of ``missing``
+        values, that of ``distinct`` ones as text (with a "+" if there may be more), and a summary
+        of its ``values``. With a target, ``explains`` is how much of it the column predicts alone,
+        from 0 to 1; see Notes.
+    hints : list of str
+        Sentences that name constant columns, ids, and columns that alone nearly give the target.
     columns : DataFrame
         One row per column of X. ``count``, ``missing`` and ``infinite`` are the numbers of
         non-missing, NaN and infinite values. ``mean``, ``variance``, ``std``, ``min`` and ``max``
@@ -106,6 +129,10 @@ class Profile(Printed):
 
     Notes
     -----
+    ``explains`` is a leave-one-out R2 on a sample of 4,096 to 65,536 rows: each row is predicted by
+    the other rows of its category or its small range of values. A numeric target counts by its
+    ranks, and the ten most frequent classes count equally. A column gets a hint from 0.75.
+
     ``outliers`` lists a difference if its effect size is at least 0.2 ("small" in Cohen 1988) and
     it is significant at the 1 % level after Bonferroni correction. For a mean, the effect size is
     the block's mean minus the mean of the rest, divided by the square root of the average of their
@@ -138,7 +165,16 @@ class Profile(Printed):
         raw_columns: Mapping[str, RawColumn] | None = None,
         parties: Sequence[str] = (),
         omissions: Sequence[str] = (),
+        shown_columns: Sequence[ColumnData] = (),
+        target: Target | None = None,
     ) -> None:
+        # A profile keeps no rows, since people store it and pass it on.
+        features = replace(features, sample=None)
+        response = response and replace(response, sample=None)
+        self._rows = [describe_column(column, target) for column in shown_columns]
+        self._target = None if target is None else target.label
+        self.hints = list_hints(self._rows, self._target)
+        self.overview = _tabulate_overview(self._rows, has_target=target is not None)
         self.omissions = list(omissions)
         self._raw_columns = raw_columns or {}
         self.source = source
@@ -212,31 +248,63 @@ class Profile(Printed):
         names = self.features.names[:_N_PLOTTED] if columns is None else columns
         return plot_columns({"": self}, {name: name for name in names})
 
-    def _parts(self) -> list[str | pd.DataFrame]:
-        head = (
-            f"{self.source}: {self.n_rows:,} rows x {len(self.features.names):,} columns "
+    @property
+    def _title(self) -> str:
+        n_columns = len(self._rows) if len(self._rows) < _MAX_DESCRIBED else len(self.columns)
+        return (
+            f"{self.source}: {self.n_rows:,} rows x {n_columns:,} columns "
             f"in {len(self.features.blocks):,} row blocks"
         )
-        columns = self.columns.dropna(axis=1, how="all") if self.omissions else self.columns
+
+    def _parts(self) -> list[str | pd.DataFrame]:
+        overview = self.overview.round(2).astype(object).fillna("")
+        return [self._title, *self.hints, overview, *self._list_details()]
+
+    def _list_details(self) -> list[str | pd.DataFrame]:
         # If a study does not compare its sites, their only block would repeat the first row.
         n_shown = 1 if self.omissions and len(self.features.blocks) == 1 else None
         targets = (
-            each[:n_shown] for each in (self.class_fractions, self.target) if each is not None
+            each.iloc[:n_shown, :_N_SHOWN_STATISTICS]
+            for each in (self.class_fractions, self.target)
+            if each is not None
         )
-        tables = (columns, self.categories, self.times, *targets)
         sentences = self.outliers["words"][: self._max_rows].tolist()
         if len(sentences) < len(self.outliers):
             sentences.append(f"... and {len(self.outliers) - len(sentences):,} more in .outliers")
-        return [
-            head,
-            *(table for table in tables if table is not None),
-            "\n".join([*sentences, *self.omissions]) or "No block differs from the rest.",
-        ]
+        words = "\n".join([*sentences, *self.omissions]) or "No block differs from the rest."
+        return [*(table.dropna(axis=1, how="all") for table in targets), words]
+
+    def _repr_html_(self) -> str:
+        rows = self._rows
+        if len(rows) > (self._max_rows or 0):  # Those that say most about the target are shown.
+            rows = sorted(rows, key=lambda row: -np.nan_to_num(row.strength, nan=0.0))
+        return render(
+            "profile.html",
+            title=self._title,
+            hints=[*self.hints, *self.omissions],
+            n_rows=self.n_rows,
+            shown=rows[: self._max_rows],
+            n_hidden=len(rows[self._max_rows :]),
+            target=self._target,
+            details="".join(map(self._as_html, self._list_details())),
+        )
+
+
+def _tabulate_overview(rows: Sequence[ColumnOverview], has_target: bool) -> pd.DataFrame:
+    table = pd.DataFrame(
+        [(row.kind, row.n_missing, row.distinct, row.summary, row.strength) for row in rows],
+        index=pd.Index([row.name for row in rows], name="column"),
+        columns=["kind", "missing", "distinct", "values", "explains"],
+    )
+    return table if has_target else table.drop(columns="explains")
 
 
 @with_progress("reading the rows")
-def profile(data: Any) -> Profile:
-    """Compute statistics of a table or dataset.
+def profile(data: Any, target: str | None = None) -> Profile:
+    """Show what is in each column of a table or dataset, and how it bears on the target.
+
+    In a notebook, each column has a row with a histogram or its commonest values. Hints name
+    constant columns, ids, and columns that alone nearly give the target.
 
     Parameters
     ----------
@@ -244,6 +312,8 @@ def profile(data: Any) -> Profile:
         A raw table, as a pandas, polars or Dask DataFrame or as CSV or Parquet files; a dataset in
         any layout, or its location; or an array of features. Values may be missing or infinite.
         A table's columns are read as `TableVectorizer` reads them. Sample weights are ignored.
+    target : str, optional
+        The name of the target's column. The default for a dataset is its own target.
 
     Returns
     -------
@@ -252,9 +322,11 @@ def profile(data: Any) -> Profile:
     Raises
     ------
     DataError
-        If the data is not 2-D, is empty or has duplicate column names, or an array is not numeric.
+        If the data is not 2-D, is empty or has duplicate column names, an array is not numeric,
+        or `target` is not a column.
     IncompatibleError
-        If parties hold different columns of the dataset, and it was opened with ``owners=``.
+        If parties hold different columns of the dataset, and it was opened with ``owners=``; or if
+        `target` is given for rows that stay with parties.
     StoreError
         If there is no dataset at the given location.
 
@@ -284,19 +356,16 @@ def profile(data: Any) -> Profile:
     """
     rows = open_rows(data, argument="data", reads_files=True)
     dataset = rows.dataset
-    if dataset is not None and dataset.unencoded_columns:
-        result = profile(dataset.to_frame())
-        result.source = dataset.url
-        return result
     if dataset is None and np.ndim(cast(ArrayLike, rows.X)) == 0:
         dataset = open_single_dataset(data)  # raises an error that lists the supported inputs
     if dataset is None:
-        table = rows.container.table
-        numbers, raw_columns = (rows.X, None) if table is None else read_raw_table(table)
-        given = read_rows(numbers, "data", feature_names=rows.coordinates)
-        columns = summarize(given.X, given.names, given.is_local)
         source = without_secrets(data) if isinstance(data, str | PathLike) else type(data).__name__
-        return Profile(source, columns, raw_columns=raw_columns)
+        return _profile_table(source, rows, target)
+    own_target = None if dataset.y is None else dataset.target or "y"
+    if target is not None:
+        rows.require_poolable("profile(target=...)")
+    if dataset.unencoded_columns or target not in (None, own_target):
+        return _profile_table(dataset.url, open_rows(dataset.to_frame()), target or own_target)
     stored = dataset._raw_columns
     if (without_blanks := stored.without_blanks(stored.categorical)) != stored:
         dataset = dataset._with_columns(without_blanks)  # They are to count as missing.
@@ -304,16 +373,99 @@ def profile(data: Any) -> Profile:
     if rows.pinned_rows is not None:
         return _profile_at_parties(rows.pinned_rows)
     rows.require_poolable("profile")
-    features = summarize(widen_integers(dataset.X), dataset.feature_names)
+    return _profile_dataset(dataset)
+
+
+def _profile_table(source: str, rows: Rows, target: str | None) -> Profile:
+    """Profile a raw table or an array, whose target is one of its columns."""
+    table = rows.container.table
+    if target is not None:
+        names = get_column_names(rows)
+        if not (np.isscalar(target) and target in names):
+            raise DataError(
+                f"target must name a column of data, such as {shorten_reprs(names)}, found "
+                f"{reprlib.repr(target)}"
+            )
+    contents = TableContents(rows.X)
+    if table is not None:
+        contents = read_raw_table(table, samples_rows=target is not None)
+    given = read_rows(contents.numbers, "data", feature_names=rows.coordinates)
+    features = summarize(given.X, given.names, given.is_local, _count_kept_rows(len(given.names)))
+    shown = _list_columns(features, RawColumns(given.names), contents)
+    sampled_target = None
+    for column in shown:
+        if target is not None and column.name == str(target):
+            sampled_target = Target.of(column.name, column.sample, column.raw.family == "category")
+    return Profile(
+        source, features, raw_columns=contents.columns, shown_columns=shown, target=sampled_target
+    )
+
+
+def _profile_dataset(dataset: BaseDataset) -> Profile:
+    n_kept = _count_kept_rows(len(dataset._raw_columns.names))
+    features = summarize(widen_integers(dataset.X), dataset.feature_names, n_kept=n_kept)
     response = None
     counts = None
+    sampled_y = np.empty(0)
     y = dataset.y
+    name = dataset.target or "y"
     classes = dataset.classes
     if y is not None and classes is not None:
-        counts = _tabulate_classes(count_classes(y, classes.tolist()), classes)
+        positions = np.arange(0) if features.sample is None else features.sample.positions
+        by_block, sampled_y = count_classes(y, classes.tolist(), positions)
+        counts = _tabulate_classes(by_block, classes)
     elif y is not None:
-        response = summarize(y[:, None], [dataset.target or "y"])
-    return Profile(dataset.url, features, response, counts)
+        response = summarize(y[:, None], [name], n_kept=n_kept)
+        if response.sample is not None:
+            sampled_y = np.ravel(as_dense(response.sample.parts[0]))
+    return Profile(
+        dataset.url,
+        features,
+        response,
+        counts,
+        shown_columns=_list_columns(features, dataset._raw_columns),
+        target=Target.of(name, pd.Series(sampled_y), is_category=sampled_y.dtype.kind not in "iuf"),
+    )
+
+
+def _count_kept_rows(n_columns: int) -> int:
+    """Return the size of the sample that the overview is based on, or 0 for a very wide table."""
+    return count_drawn_rows(n_columns) if n_columns <= _MAX_DESCRIBED else 0
+
+
+def _list_columns(
+    features: Columns, stored: RawColumns, contents: TableContents | None = None
+) -> list[ColumnData]:
+    """Collect what is known of each raw column. A store has a feature for each category."""
+    _, described, raw_sample = contents or TableContents(None)
+    matrix = None
+    if features.sample is not None:
+        matrix = scipy.sparse.hstack([as_csr(part) for part in features.sample.parts], "csc")
+    n_ones = np.round(features.statistics.mean * features.statistics.n_finite)
+    columns = []
+    start = 0
+    for name in stored.names[:_MAX_DESCRIBED]:
+        span = slice(start, start + len(stored.name_features(name)))
+        start = span.stop
+        if span.stop == span.start:  # A column of categories has none if it is all blank.
+            continue
+        raw = _NUMBER if described is None else described[name]
+        sample = pd.Series(dtype=float)
+        if name in stored.encoded:
+            labels = name_categories(stored.encoded[name])
+            counts = pd.Series(n_ones[span], labels, np.int64)
+            raw = RawColumn("category", counts=counts[counts > 0])
+            if matrix is not None:
+                codes = np.nan_to_num(matrix[:, span] @ np.arange(1.0, len(labels) + 1)).astype(int)
+                sample = pd.Series(np.array([None, *labels], object)[codes], dtype=object)
+        elif raw_sample is not None:
+            sample = raw_sample[name]
+        elif matrix is not None and raw.family == "number":
+            sample = pd.Series(matrix[:, span].toarray().ravel(), dtype=float)
+        (statistics,) = features.statistics.take(np.array([span.start])).split()
+        quantiles = features.quantiles.values[2:-2, span.start]  # from 1 % to 99 %
+        columns.append(ColumnData(name, raw, statistics, quantiles, sample))
+    return columns
 
 
 def _tabulate_classes(counts: Sequence[Sequence[int]], classes: NDArray[Any]) -> pd.DataFrame:
@@ -377,7 +529,15 @@ def _profile_at_parties(dataset: JoinedRows) -> Profile:
             counts = counts.rename(index=dict(enumerate(parties)))
         elif y is not None:
             response = describe(_select_target, [dataset.target or "y"])
-    result = Profile(dataset.url, features, response, counts, parties=parties, omissions=omissions)
+    result = Profile(
+        dataset.url,
+        features,
+        response,
+        counts,
+        parties=parties,
+        omissions=omissions,
+        shown_columns=_list_columns(features, dataset._raw_columns),
+    )
     result.categories = _count_categories(dataset, result.columns)
     return result
 

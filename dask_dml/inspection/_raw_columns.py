@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 import numpy as np
 import pandas as pd
@@ -16,6 +16,8 @@ from dask_dml._partitions.collections.conversion import column_names
 from dask_dml._partitions.values.dates import as_days
 from dask_dml._partitions.values.dtypes import (
     ANY_FORM,
+    category_name,
+    factorize,
     plain_column,
     plain_name,
     read_floats,
@@ -35,7 +37,7 @@ from dask_dml._tables.encoding.select_encoder import (
     choose_encoders,
     resembles_row_numbers,
 )
-from dask_dml._tables.encoding.summaries import TableSummary
+from dask_dml._tables.encoding.summaries import SummaryOptions, TableSummary
 from dask_dml._tables.encoding.summarize import summarize_table
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError
@@ -103,23 +105,48 @@ class RawColumn:
         return {cycle: n for cycle, n in counts.items() if span >= _CYCLE_DAYS[cycle]}
 
 
-def read_raw_table(table: Table) -> tuple[Any, dict[str, RawColumn] | None]:
+class TableContents(NamedTuple):
+    """A table whose columns are described, with a category or a time as 0 unless it is missing."""
+
+    numbers: Any
+    columns: dict[str, RawColumn] | None = None
+    # If requested, some random rows as numbers, days since 1970, and names of categories.
+    sample: dict[str, pd.Series[Any]] | None = None
+
+
+def read_raw_table(table: Table, samples_rows: bool) -> TableContents:
     """Describe the columns of a pandas or Dask DataFrame in one pass, and convert it to numbers.
 
-    In the converted table, a category or time is 0, or NaN if it is missing. A table of floats or
-    sparse columns is returned as it is, without a description.
+    A table of floats or sparse columns is returned as it is, without a description.
     """
     frame = table.values
     if not table.is_lazy and frame.empty:
         raise DataError(f"data has shape {frame.shape}, but needs at least one row and one column")
     if all(dtype.kind == "f" or isinstance(dtype, pd.SparseDtype) for dtype in frame.dtypes):
-        return frame, None
+        return TableContents(frame)
     column_names(frame)  # raises on duplicate column names
-    summary = summarize_table(frame)
+    summary = summarize_table(frame, SummaryOptions(samples_rows=samples_rows))
     choices = choose_encoders(summary, _OPTIONS)
     columns = {choice.column: _describe(choice, summary) for choice in choices}
     kinds = {name: (column.family, column.form) for name, column in columns.items()}
-    return table.map_partitions(partial(_as_numbers, kinds), summary.partitions), columns
+    numbers = table.map_partitions(partial(_as_numbers, kinds), summary.partitions)
+    if summary.sampled_rows is None:
+        return TableContents(numbers, columns)
+    sample = {
+        name: _read_values(summary.sampled_rows.iloc[:, j], column)
+        for j, (name, column) in enumerate(columns.items())
+    }
+    return TableContents(numbers, columns, sample)
+
+
+def _read_values(values: pd.Series[Any], column: RawColumn) -> pd.Series[Any]:
+    if column.family == "time":
+        return pd.Series(as_days(read_times(values, column.zone, column.form)))
+    if column.family != "category":
+        return pd.Series(read_floats(values, column.form))
+    codes, categories = factorize(plain_column(values))
+    names = np.array([*map(category_name, categories), None], object)
+    return pd.Series(names[codes], dtype=object)  # The code of a missing value is -1.
 
 
 def _describe(choice: EncoderChoice, table: TableSummary) -> RawColumn:

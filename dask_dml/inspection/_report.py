@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import time
 from dataclasses import dataclass
-from importlib.resources import files
 from typing import Any
 
 import numpy as np
@@ -14,10 +13,11 @@ from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._compat.stdlib import filtering_warnings
 from dask_dml._fit_wrapper import near_workers
+from dask_dml._html.rendering import render
 from dask_dml._inputs.containers import container_of
 from dask_dml._inputs.raw_input import match_dataset
 from dask_dml._inputs.rows import get_parties, open_rows
-from dask_dml._monitoring.dashboard import Board, fill_page
+from dask_dml._monitoring.dashboard import Board
 from dask_dml._monitoring.stages import track_call
 from dask_dml._numerics.matrix.operations import as_dense
 from dask_dml._partitions.values.names import default_names
@@ -57,7 +57,7 @@ def write_report(
     and partial dependence of the raw input columns, and includes an error analysis. For binary
     classification, it helps you choose a decision threshold from the costs of false positives and
     false negatives. For models of this package, it ends with details of the solver, the workers and
-    any faults. The file works offline and can be printed.
+    any faults. The file works offline and without JavaScript, and can be printed.
 
     A quantile regressor is judged by its pinball loss and its coverage, and a classifier with a
     decision threshold of its own is judged at that threshold.
@@ -136,17 +136,16 @@ def write_report(
         target_name = y if isinstance(y, str) else getattr(y, "name", None)
         if y is None and (dataset := container_of(X).dataset) is not None:
             target_name = dataset.target
-        subject = _Subject(model, str(target_name or "y"), n_fitted, pos_label)
+        subject = _Subject(model, str(target_name) if target_name else None, n_fitted, pos_label)
         report["results"] = _test_model(subject, X, y, sample_weight)
         if target_name and not title:
             title = f"Predictions of {target_name}"
     elif y is not None:
         raise DataError("write_report got y without X: pass the test set as X too")
     report["title"] = title or f"Report on {model_name}"
-    data = {"now_s": time.time(), "fits": board.fits(()), "report": plain_json(report)}
-    template = files("dask_dml.inspection").joinpath("report.html").read_text(encoding="utf-8")
+    data = plain_json({"now_s": time.time(), "fits": board.fits(None), "report": report})
     with atomic_path(path) as temporary:
-        temporary.write_text(fill_page((), data, report["title"], template), encoding="utf-8")
+        temporary.write_text(render("report.html", data=data), encoding="utf-8")
 
 
 def _describe_predictions(outputs: Outputs) -> dict[str, Any]:
@@ -177,7 +176,7 @@ class _Subject:
     """The model of a report. It is wrapped so that its runtime does not decide where to test it."""
 
     model: BaseEstimator
-    target: str  # the name of the target
+    target: str | None  # the name of the target, if it has one
     n_fitted: int | None  # the number of training samples, if known
     pos_label: Label | None
 
@@ -195,7 +194,7 @@ def _analyze_test_set(
 ) -> dict[str, Any]:
     X = match_dataset(subject.model, X)
     if get_parties(X) is not None and (rows := open_rows(X, y, sample_weight)).has_party_rows:
-        return analyze_at_parties(subject.model, rows, subject.target, subject.pos_label)
+        return analyze_at_parties(subject.model, rows, subject.target or "y", subject.pos_label)
     results, sample = run_test_pass(
         subject.model, X, y, sample_weight, target_name=subject.target, pos_label=subject.pos_label
     )

@@ -60,12 +60,12 @@ def evaluate(
     dict of str to float
         The number of samples, ``n_rows``, and the metrics by name.
 
-        Each has the value of scikit-learn's function, also where that warns: R2 is 0 or 1 for a
-        constant target, and NaN for a single sample. A deviance is NaN outside its domain.
+        Each has the value of scikit-learn's function. A metric that is undefined is left out, such
+        as the MAPE if a target is 0, a deviance outside its domain, or the AUC of a single class.
 
         For a classifier, these are ``log_loss``, ``brier``, ``accuracy``, ``balanced_accuracy``,
         ``precision``, ``recall`` and ``f1``, plus ``roc_auc`` and ``average_precision`` for binary
-        classification. ``log_loss`` and ``brier`` are NaN if the model has no `predict_proba`.
+        classification. ``log_loss`` and ``brier`` need a model with `predict_proba`.
 
         For a regressor, they are ``r2``, ``rmse``, ``mae``, ``mape``, ``poisson_deviance`` and
         ``gamma_deviance``.
@@ -99,7 +99,7 @@ def evaluate(
     metrics = _compute_all_metrics(model, rows, outputs)
     if outputs.is_positive_guessed:
         warn_of_guess(model.classes_)
-    return metrics
+    return {name: value for name, value in metrics.items() if not np.isnan(value)}
 
 
 def _compute_all_metrics(model: BaseEstimator, rows: Rows, outputs: Outputs) -> dict[str, float]:

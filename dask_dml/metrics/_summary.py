@@ -97,6 +97,9 @@ def _sum_regression(rows: ScoredSamples, metrics: dict[str, Metric]) -> Totals:
             ones = np.ones(rows.y[:1].shape)
             sums[key] = metrics[key].summarize(ScoredSamples(ones, ones))
             n_undefined[key] = 1
+    if "mape" in metrics:
+        # scikit-learn divides by a tiny number in place of a target of 0.
+        n_undefined["mape"] += int(np.any(rows.y[rows.weight != 0.0] == 0.0))
     return sums | {"n_undefined": n_undefined}
 
 

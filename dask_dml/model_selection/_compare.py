@@ -329,6 +329,7 @@ def _summarize(folds: pd.DataFrame, splits: list[Split], main_metric: str) -> pd
     (its difference from the best model), and its median fit time. ``folds`` is modified in place:
     it gains the ``_behind`` column and loses ``fit_s``.
     """
+    folds[main_metric] = folds.get(main_metric, np.nan)  # `evaluate` omits an undefined metric.
     best_model = folds[main_metric].groupby("model").mean().fillna(np.inf).idxmin()
     best_by_fold = folds[main_metric].xs(best_model, level="model")
     behind = folds[main_metric].sub(best_by_fold, level="fold")

@@ -13,6 +13,7 @@ unchanged. All others, including subclasses of known ones, go through scikit-lea
 
 from __future__ import annotations
 
+import reprlib
 from abc import abstractmethod
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -21,13 +22,15 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+import numpy as np
 from joblib import ParallelBackendBase, parallel_config, register_parallel_backend
 
 from dask_dml._compat.joblib import active_backend
 from dask_dml._compat.sklearn import is_fit_and_score, with_errors_raised
 from dask_dml._engine.job_context import current_driver
 from dask_dml._faults.client import cluster_client, is_in_task
-from dask_dml._monitoring.stages import report_stage
+from dask_dml._html.formats import format_number
+from dask_dml._monitoring.stages import call_as_candidate, report_score, report_stage
 from dask_dml._runtime.study import get_site
 from dask_dml._utils.objects import without_none
 from dask_dml.model_selection._candidate_fits import CandidateFit, get_split_key
@@ -58,6 +61,16 @@ class _Batch:
             return None
         estimator, X, y = arguments
         return CandidateFit(estimator, X, y, options)
+
+    @property
+    def candidate(self) -> str:
+        """The parameters that this batch tries, in short, or "" if it tries none."""
+        parameters = {} if self.fit is None else self.fit.parameters
+        settings = []
+        for name, value in parameters.items():
+            text = format_number(value) if isinstance(value, float) else reprlib.repr(value)
+            settings.append(f"{name.rpartition('__')[2]}={text}")
+        return ", ".join(settings)
 
     @property
     def has_failed(self) -> bool:
@@ -238,7 +251,7 @@ class SharedPasses(_CollectingBackend):
         if may_use_tasks:
             self._run_on_cluster(fits)
         pending = [batch for batch in fits if batch.results is None]
-        calls = [fits[batch].run for batch in pending]
+        calls = [partial(call_as_candidate, batch.candidate, fits[batch].run) for batch in pending]
         is_lazy = any(fits[batch].is_lazy for batch in pending)
         self._finish(pending, run_with_joblib(calls, self._n_jobs, is_lazy))
 
@@ -256,6 +269,9 @@ class SharedPasses(_CollectingBackend):
     def _finish_batch(self, batch: _Batch, result: dict[str, Any]) -> None:
         """Also store the result for resuming, unless the fit has failed."""
         super()._finish_batch(batch, result)
+        scores = result["test_scores"]
+        first_score = next(iter(scores.values()), np.nan) if isinstance(scores, dict) else scores
+        report_score(batch.candidate, first_score)
         if self._store is not None and batch in self._keys and not batch.has_failed:
             self._store.write(self._keys[batch], result)
 

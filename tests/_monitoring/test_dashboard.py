@@ -3,12 +3,18 @@
 from __future__ import annotations
 
 import json
+import time
+from contextlib import contextmanager
 
+import numpy as np
 import pytest
 
 from dask_dml._faults.fault_events import FaultEvent
+from dask_dml._html.rendering import render
 from dask_dml._monitoring.dashboard import Board
 from dask_dml._monitoring.history import History
+from dask_dml.ensemble import HistGradientBoostingRegressor
+from dask_dml.model_selection import GridSearchCV
 
 
 def describe(run="a", first=0, n_rounds=3, **changed):
@@ -101,3 +107,41 @@ def test_fits_end_with_their_client():
     running, ended = board.fits(["one", "two"], "a")
     assert running["ended_s"] is None
     assert (ended["id"], ended["reason"]) == ("a", "left by its client")
+
+
+def test_replacements_are_shown_before_the_fit_has_heard_of_them():
+    board = Board()
+    board.record("client", describe())
+    board.note(event("worker-joined", time_s=time.time()) | {"worker": "three"})
+    (fit,) = board.fits(["three", "four"])
+    states = {name: worker["state"] for name, worker in fit["workers"].items()}
+    assert states == {"one": "lost", "two": "lost", "three": "new", "four": ""}
+
+
+def test_the_page_overlays_candidates_and_marks_the_best_iteration_and_faults(monkeypatch):
+    board = Board()
+
+    @contextmanager
+    def record(client, history):
+        board.record("", history.describe())
+        yield
+        if len(history.rows) > 1:
+            lost = FaultEvent(history.rows[1]["time_s"], "worker-lost", "two", "", "")
+            history.add_faults((lost,), 1)
+        history.end()
+        board.record("", history.describe())
+
+    monkeypatch.setattr("dask_dml._monitoring.stages.shown_on_dashboard", record)
+    X = np.random.default_rng(0).normal(size=(300, 3))
+    trees = HistGradientBoostingRegressor(max_iter=30, early_stopping=True)
+    search = GridSearchCV(trees, {"learning_rate": [0.5, 0.9]}, cv=2).fit(X, X[:, 0])
+    (fit,) = board.fits(["one"])
+    means = {name: mean for name, _, mean in fit["candidates"]}
+    assert list(fit["curves"]) == ["learning_rate=0.5", "learning_rate=0.9"]
+    assert [means[name] for name in fit["curves"]] == pytest.approx(
+        search.cv_results_["mean_test_score"]
+    )
+    page = render("cluster.html", fits=[fit], now_s=time.time())
+    assert f"best iteration by validation loss: {search.best_estimator_.best_iteration_}<" in page
+    assert "<title>worker lost</title>" in page
+    assert "Loss of the latest candidates" in page

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import time
 from collections.abc import Callable
 
@@ -10,6 +9,7 @@ from figures import Figure, Part
 
 from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.loop import RoundEnded, RunSpec
+from dask_dml._html.rendering import render
 from dask_dml._monitoring.dashboard import Board
 from dask_dml._monitoring.dashboard_client import pause_after_s
 from dask_dml._monitoring.history import History
@@ -40,7 +40,12 @@ def shares(n_workers: int) -> tuple[float, float]:
     recording += describing_s / pause_after_s(n_workers)
     board = Board()
     board.record("client", history.describe())
-    answering = ANSWERS_A_SECOND * cpu_s(lambda: json.dumps(board.fits(workers)), 20)
+
+    def answer() -> str:
+        return render("cluster.html", fits=board.fits(workers), now_s=time.time())
+
+    answer()  # compiles the templates
+    answering = ANSWERS_A_SECOND * cpu_s(answer, 20)
     return recording, answering
 
 
@@ -64,7 +69,7 @@ def bench_dashboard(scale: float) -> Part:
                 100.0 * answering,
                 "% of a core",
                 10.0,
-                "in the scheduler; browsers draw",
+                "in the scheduler",
             ),
         ]
     return Part(figures)

@@ -53,7 +53,7 @@ SECTIONS = {
     "Large sparse models": ("hashed", "hashed-memory", "hashed-faults"),
     "Federated learning": ("parties", "party-trees", "study"),
     "Fault tolerance": ("recovery", "server", "watching", "supervision", "scheduler", "audits"),
-    "Reports and monitoring": ("report", "drift", "dashboard"),
+    "Reports and monitoring": ("report", "profile", "leaks", "drift", "dashboard"),
     "Serving and exports": ("single-rows", "exports"),
     "Small, everyday work": (
         "everyday-scripts", "everyday-fits", "everyday-client", "everyday-worker", "everyday-job",

@@ -42,6 +42,7 @@ import parquet
 import parties
 import party_trees
 import private_models
+import profiles
 import recommenders
 import recovery
 import reports
@@ -102,6 +103,7 @@ def main() -> int:
         tree_defaults,
         components,
         cubes,
+        profiles,
         reports,
         dates,
         default_pipeline,

@@ -356,3 +356,18 @@ def test_a_model_may_predict_nan_for_shuffled_rows(tmp_path):
     model = TransformedTargetRegressor(func=np.square, inverse_func=np.sqrt).fit(X, y)
     dml.write_report(model, tmp_path / "report.html", X, y, title="Lengths")
     assert "Lengths" in (tmp_path / "report.html").read_text(encoding="utf-8")
+
+
+def test_the_absolute_error_is_compared_with_that_of_the_median(table, report):
+    y = table["km"]
+    X = table[["noise"]]
+    results = report(LinearRegression().fit(X, y), X, y)["results"]
+    baselines = {name: baseline for name, _, _, baseline in results["metrics"]}
+    assert baselines["mean absolute error"] == pytest.approx((y - y.median()).abs().mean())
+    assert baselines["root mean squared error"] == pytest.approx(y.std(ddof=0))
+
+
+def test_the_target_is_no_group_even_if_a_step_has_seen_it(table, report):
+    encode = make_column_transformer((OneHotEncoder(), ["country"]))
+    model = make_pipeline(encode, LogisticRegression(C=np.inf)).fit(table, table["late"])
+    assert report(model, table, table["late"])["results"]["groups"]["columns"] == ["country"]

@@ -126,3 +126,24 @@ def test_the_positive_class_and_the_threshold_are_named(page, table, tmp_path):
     assert "The positive class is “bad”" in page.inner_text("main")
     assert "For “bad”, its recall is 100" in page.inner_text("main")
     assert "0.123" in page.locator("tr", has_text="s threshold").inner_text()
+
+
+@pytest.mark.slow
+def test_it_can_be_read_without_javascript(page, reports):
+    context = page.context.browser.new_context(java_script_enabled=False)
+    plain = context.new_page()
+    plain.goto((reports / "linear.html").as_uri())
+    assert "The gray line is the average prediction" in plain.inner_text("main")
+    assert plain.locator("tr", has_text="default threshold").is_visible()
+    assert plain.get_by_role("img").first.is_visible()
+    assert not plain.get_by_label("a false negative costs").is_visible()
+    context.close()
+
+
+def test_names_and_values_are_escaped(tmp_path):
+    evil = "</script><img src=x>"
+    X = pd.DataFrame({evil: [evil, "plain"] * 50})
+    y = X[evil].rename(f"{evil}!")
+    steps = TableVectorizer(for_trees=True), HistGradientBoostingClassifier(max_iter=2)
+    dml.write_report(make_pipeline(*steps).fit(X, y), tmp_path / "report.html", X, y)
+    assert "<img" not in (tmp_path / "report.html").read_text(encoding="utf-8")

@@ -126,7 +126,9 @@ def test_a_regressor_is_evaluated(rows):
     assert found["gamma_deviance"] == pytest.approx(
         sklearn.metrics.mean_gamma_deviance(y, model.predict(X))
     )
-    assert np.isnan(metrics.evaluate(model, X, y - 1.0)["poisson_deviance"])
+    assert "poisson_deviance" not in metrics.evaluate(model, X, y - 1.0)
+    assert "mape" in metrics.evaluate(model, X, y + 1.0)
+    assert "mape" not in metrics.evaluate(model, X, y - y[0])
 
 
 @pytest.mark.parametrize("labels", [2, 3])

@@ -509,6 +509,21 @@ def export(source):
     return path.stat().st_size
 
 
+@entry("inspection.shap_values")
+def shap_values(source):
+    return dml.inspection.shap_values(fit_here(Ridge()), source.X)
+
+
+@entry("inspection.permutation_importance")
+def permutation_importance(source):
+    model = fit_here(LogisticRegression())
+    options = {"n_repeats": 1, "random_state": 0}
+    result = dml.inspection.permutation_importance(
+        model, source.X, source.frame["label"], **options
+    )
+    return result.importances
+
+
 @entry("write_report")
 def write_report(source):
     path = source.new_path(".html")

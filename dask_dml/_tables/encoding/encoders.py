@@ -836,6 +836,24 @@ class TableEncoder:
         categories = [name for group in self._groups for name in group]
         return pd.Index([*self._numbers, *categories], dtype=object)
 
+    @property
+    def sources(self) -> list[tuple[str, ...]]:
+        """For each feature, the columns that it is computed from."""
+        of_numbers: list[tuple[str, ...]] = []
+        for encoder in self.encoders:
+            of_numbers += [(encoder.column,)] * len(encoder.numbers)
+            if isinstance(encoder, TimeEncoder) and encoder.interval:
+                of_numbers[-1] = (encoder.column, encoder.interval.start)
+        coded = [encoder.column for encoder in self.encoders for _ in encoder.groups]
+        of_pairs = [(coded[pair.first.column], coded[pair.second.column]) for pair in self.pairs]
+        of_groups = zip([*zip(coded), *of_pairs], self._group_widths, strict=True)
+        return of_numbers + [columns for columns, width in of_groups for _ in range(width)]
+
+    @property
+    def _group_widths(self) -> Sequence[int]:
+        """The number of features that each categorical column of the output has."""
+        return self.sizes
+
     def encode(
         self, table: pd.DataFrame | Mapping[str, list[Any]], inspect: Inspector | None
     ) -> NamedBlock | pd.DataFrame:
@@ -957,6 +975,10 @@ class FrameEncoder(TableEncoder):
 
         categorical = [encoder.column for encoder in self.encoders if encoder.groups]
         return pd.Index([*self._numbers, *categorical], dtype=object)
+
+    @property
+    def _group_widths(self) -> Sequence[int]:
+        return [1] * len(self.sizes)
 
     @cached_property
     def _types(self) -> list[pd.CategoricalDtype]:

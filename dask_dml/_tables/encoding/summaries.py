@@ -69,7 +69,7 @@ class SummaryOptions:
       `N_GROUPS`, and fewer groups take less memory.
     - ``folds``: how the rows get these groups.
     - ``max_classes``: see `TargetSums`.
-    - ``samples_rows``: whether to fill `TableSummary.sampled_rows`, which needs a target.
+    - ``samples_rows``: whether to fill `TableSummary.sampled_rows`.
     - ``is_weighted``: whether the partitions come with sample weights.
     - ``needs_quantiles``: whether the sample of a wide table may exceed its size to stay accurate.
     - ``count_limit``: how many distinct values are counted in numeric columns.
@@ -259,7 +259,7 @@ class TableSummary:
     - ``ranks``: the random sort key of each sampled row. Every row of the table gets such a key,
       and the rows with the smallest keys form the sample.
     - ``sampled_rows``: if requested, the sampled rows in their original dtypes, with the target
-      values as the index.
+      values as the index if there are any.
     """
 
     options: SummaryOptions
@@ -494,6 +494,10 @@ def draw_rows(
 ) -> NDArray[np.intp]:
     """Return the indices of the rows to sample; the wider the table, the fewer rows are kept."""
     min_rows = _MIN_SAMPLE_ROWS if options.needs_quantiles else 1
+    return choose_rows(ranks, count_drawn_rows(n_columns, min_rows))
+
+
+def count_drawn_rows(n_columns: int, min_rows: int = _MIN_SAMPLE_ROWS) -> int:
+    """Return the number of rows in the sample of a large table."""
     n_fitting = _SAMPLE_VALUES // max(n_columns, 1)
-    n_sampled = min(max(n_fitting, min_rows), _MAX_SAMPLE_ROWS)
-    return choose_rows(ranks, n_sampled)
+    return min(max(n_fitting, min_rows), _MAX_SAMPLE_ROWS)

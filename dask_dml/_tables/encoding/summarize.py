@@ -336,7 +336,7 @@ def _summarize_batch(batch: Sequence[_WaitingPartition], options: SummaryOptions
     # The target.
     row_sums = None
     checksums = frozenset[tuple[int, int]]()
-    sampled_rows = None
+    sampled_rows = frame.iloc[sample_indices] if options.samples_rows else None
     y_parts = [part.y for part in batch if part.y is not None]
     if y_parts:
         y = join_targets(y_parts)
@@ -344,9 +344,8 @@ def _summarize_batch(batch: Sequence[_WaitingPartition], options: SummaryOptions
         weights = [part.weight for part in batch if part.weight is not None]
         weight = np.concatenate(weights) if weights else None
         row_sums = TargetSums.of_rows(y, groups % options.n_groups, options.max_classes, weight)
-        if options.samples_rows:
-            # The target travels as the index.
-            sampled_rows = frame.iloc[sample_indices].set_axis(y[sample_indices])
+        if sampled_rows is not None:
+            sampled_rows = sampled_rows.set_axis(y[sample_indices])  # The target is the index.
 
     # The numeric columns, many at a time.
     n_missing = np.zeros(len(names), np.int64)

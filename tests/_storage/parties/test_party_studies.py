@@ -458,7 +458,7 @@ def test_the_auc_holds_for_a_rare_outcome_that_one_party_lacks(tmp_path, strengt
         assert_same_metrics(
             evaluate(model, dataset, pos_label=label), evaluate(model, X, y, pos_label=label)
         )
-    assert np.isnan(evaluate(model, dataset.party("west"))["roc_auc"])
+    assert "roc_auc" not in evaluate(model, dataset.party("west"))
 
 
 @pytest.mark.parametrize("target", SCORERS)

@@ -1,0 +1,51 @@
+"""Fills the templates of this folder."""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import TYPE_CHECKING
+
+from dask.utils import format_bytes
+
+from dask_dml._html import axes, formats
+
+if TYPE_CHECKING:
+    from jinja2 import Environment
+
+
+def render(template: str, **values: object) -> str:
+    """Return the HTML of a template such as "report.html". All values are escaped."""
+    return _make_environment().get_template(template).render(values)
+
+
+@cache
+def _make_environment() -> Environment:
+    from jinja2 import Environment, PackageLoader
+
+    environment = Environment(
+        loader=PackageLoader("dask_dml", "_html"),
+        autoescape=True,
+        auto_reload=False,
+        trim_blocks=True,
+        lstrip_blocks=True,
+        extensions=["jinja2.ext.do"],
+    )
+    environment.filters |= {
+        "number": formats.format_number,
+        "whole": formats.format_whole,
+        "counted": formats.format_count,
+        "percent": formats.format_percent,
+        "duration": formats.format_duration,
+        "date": formats.format_date,
+        "clock": formats.format_clock,
+        "describe_gap": formats.describe_gap,
+        "bytes": format_bytes,
+    }
+    environment.globals |= {
+        "Axis": axes.Axis,
+        "line": axes.make_line,
+        "trace": axes.trace,
+        "stack_dots": axes.stack_dots,
+        "zip": zip,
+    }
+    return environment

@@ -1,0 +1,400 @@
+"""SHAP values and permutation importance of the raw columns of a pipeline."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import numpy as np
+import pandas as pd
+from numpy.typing import NDArray
+from scipy.sparse import csr_array, eye_array
+from sklearn.base import BaseEstimator
+from sklearn.metrics import check_scoring
+from sklearn.utils import Bunch, check_random_state
+from sklearn.utils.validation import check_is_fitted
+
+from dask_dml._compat.stdlib import filtering_warnings
+from dask_dml._inputs.containers import open_container, table_of
+from dask_dml._inputs.raw_input import read_like_training
+from dask_dml._inputs.rows import Rows
+from dask_dml._monitoring.stages import report_stage, with_progress
+from dask_dml._numerics.matrix.operations import as_csr, as_dense
+from dask_dml._runtime.supervision import supervised
+from dask_dml._utils.objects import index_by_value, shorten_reprs
+from dask_dml._utils.typing import Array
+from dask_dml.errors import IncompatibleError
+from dask_dml.inspection._evaluation_pass import (
+    FittedSteps,
+    get_column_names,
+    name_block,
+    sample_test_set,
+)
+from dask_dml.metrics._evaluate import open_test_set
+from dask_dml.metrics._labels import Label
+from dask_dml.metrics._nested_models import copy_for_blocks
+
+BASE_VALUE = "base_value"
+# A feature's name may continue that of its column after one of these, as in "country=NL".
+_SEPARATORS = "=:._ "
+
+
+@supervised
+def shap_values(
+    model: BaseEstimator, X: Any, *, target_class: Label | None = None, background: Any = None
+) -> Any:
+    """Compute how much each raw column contributes to each prediction of a model or pipeline.
+
+    The values of all features that a column is encoded as are added up. A feature that combines
+    columns, such as an interaction, is divided equally among them.
+
+    Parameters
+    ----------
+    model : estimator or pipeline
+        Fitted. Its last step is a tree ensemble of this package, or a linear model.
+    X : DataFrame of pandas, polars or Dask, array, Dataset, path or URL
+        The rows to explain, as `predict` takes them.
+    target_class : str, int, float or bool, optional
+        The class whose raw prediction is explained. It is required if there are more than two. Of
+        two, the default is the greater label.
+    background : like X, optional
+        For a linear model, the rows with whose mean each row is compared. The default is X, so
+        give the training set to explain only a few rows. Trees always refer to their training set.
+
+    Returns
+    -------
+    DataFrame of shape (n_rows, n_columns + 1), float64
+        The model's raw columns and "base_value". Each row adds up to the raw prediction: log-odds
+        for logistic regression and boosting, a fraction of the votes for a forest of classifiers,
+        and a logarithm for a log link. It is a Dask DataFrame if X is lazy.
+
+    Raises
+    ------
+    IncompatibleError
+        If the last step is of another kind, a transformer such as `PCA` mixes the columns or cannot
+        name its features, or the rows must stay with parties.
+    ValueError
+        If `target_class` is missing or is not a class of the model.
+
+    Notes
+    -----
+    For trees, this is TreeSHAP (Lundberg et al. 2020). For a linear model, a feature's value is its
+    coefficient times its distance from the background's mean, which takes one pass at once.
+
+    Examples
+    --------
+    >>> import pandas as pd
+    >>> import dask_dml as dml
+    >>> from dask_dml.linear_model import LinearRegression
+    >>> table = pd.DataFrame({"rooms": [1.0, 2.0, 3.0], "floor": [0.0, 3.0, 0.0]})
+    >>> model = LinearRegression().fit(table, 10 * table["rooms"] + table["floor"])
+    >>> dml.inspection.shap_values(model, table).round(3) + 0.0
+       rooms  floor  base_value
+    0  -10.0   -1.0        21.0
+    1    0.0    2.0        21.0
+    2   10.0   -1.0        21.0
+    """
+    steps = FittedSteps(model)
+    check_is_fitted(steps.last)
+    rows = _open(model, X)
+    raw_names = get_column_names(rows) if rows.dataset is None else rows.dataset._raw_columns.names
+    explainer = Explainer.of(steps, steps.select_columns(raw_names), target_class)
+    values = explainer.explain_rows(rows)
+    if not explainer.is_linear:
+        if background is not None:
+            raise IncompatibleError(
+                "background is for linear models, and the SHAP values of trees refer to their "
+                "training set: leave it out"
+            )
+        return values
+    reference = values if background is None else explainer.explain_rows(_open(model, background))
+    means = reference.mean()
+    means = means if isinstance(means, pd.Series) else means.compute()
+    shift = -means.to_numpy()
+    shift[-1] = means.iloc[:-1].sum()
+    return table_of(values).map_partitions(partial(np.add, shift))
+
+
+def _open(model: BaseEstimator, X: object) -> Rows:
+    rows = open_test_set(model, X, y=None, sample_weight=None)
+    rows.require_poolable("shap_values")
+    return rows
+
+
+@dataclass(frozen=True)
+class Explainer:
+    """Computes the contributions of raw columns. Those of a linear model are not centered yet."""
+
+    steps: FittedSteps
+    columns: Sequence[Any]
+    shares: csr_array  # of each feature of the last step, by column
+    output: int  # the index of the explained class among the raw predictions
+    is_reversed: bool  # whether the first of two classes is explained
+
+    @classmethod
+    def of(
+        cls, steps: FittedSteps, columns: Sequence[Any], target_class: Label | None
+    ) -> Explainer:
+        """Trace the features back to ``columns``; raise as `shap_values` does."""
+        last = steps.last
+        labels = [] if steps.outputs.classes is None else steps.outputs.classes.tolist()
+        n_outputs = len(labels) if len(labels) > 2 else 1
+        is_linear = hasattr(last, "intercept_") and hasattr(last, "coef_")
+        if not (
+            hasattr(last, "shap_values") or (is_linear and np.size(last.intercept_) <= n_outputs)
+        ):
+            raise IncompatibleError(
+                "shap_values explains this package's trees and linear models of one target, found "
+                f"{type(last).__name__}: use permutation_importance, or the shap package"
+            )
+        if target_class not in labels and (target_class is not None or len(labels) > 2):
+            raise ValueError(
+                f"target_class must be one of the model's classes, {shorten_reprs(labels) or None}"
+                f", found {target_class!r}"
+            )
+        return cls(
+            steps=steps,
+            columns=columns,
+            shares=_trace_features(steps, columns),
+            output=labels.index(target_class) if len(labels) > 2 else 0,
+            is_reversed=len(labels) == 2 and target_class == labels[0],
+        )
+
+    @property
+    def is_linear(self) -> bool:
+        """Whether the model is linear, as opposed to trees."""
+        return not hasattr(self.steps.last, "shap_values")
+
+    def explain_rows(self, rows: Rows) -> Any:
+        """Return a table of the contributions and the base value, lazily if the rows are lazy."""
+        titles = [*self.columns, BASE_VALUE]
+        if (table := rows.container.table) is not None:
+            return table.map_partitions(partial(self._explain_partition, titles))
+        explain = partial(self._explain_block, get_column_names(rows))
+        values = rows.container.map_raw(explain, empty=np.empty((0, len(titles))))
+        if not rows.is_lazy:
+            return pd.DataFrame(np.asarray(values), columns=titles)
+        import dask.dataframe as dd
+
+        return dd.from_dask_array(values, columns=titles)
+
+    def _explain_partition(self, titles: list[Any], part: pd.DataFrame) -> pd.DataFrame:
+        return pd.DataFrame(self.explain(part[list(self.columns)]), part.index, titles)
+
+    def _explain_block(self, names: Sequence[Any], X: object) -> Array:
+        return self.explain(name_block(X, names))
+
+    def explain(self, X: Any) -> Array:
+        """Return the contributions of the columns to rows in memory, and then the base value."""
+        last = self.steps.last
+        if np.shape(X)[0] == 0:
+            return np.empty((0, len(self.columns) + 1))
+        encoded = self.steps.encode(X)
+        if self.is_linear:
+            features = open_container(read_like_training(last, encoded)).features(last)
+            coef = np.atleast_2d(as_dense(last.coef_))[self.output]
+            weights = self.shares.multiply(coef[:, None])
+            values = as_dense(as_csr(features, np.float64) @ weights)
+            base_value = np.ravel(last.intercept_).take(self.output, mode="clip")
+        else:
+            by_feature = np.atleast_3d(last.shap_values(encoded))[:, :, self.output]
+            values = by_feature @ self.shares
+            base_value = np.ravel(last.expected_value_)[self.output]
+        if self.is_reversed:
+            values = -values
+            base_value = (getattr(last, "_link", "") == "vote") - base_value
+        return np.column_stack([values, np.full(len(values), base_value)])
+
+
+def _trace_features(steps: FittedSteps, columns: Sequence[Any]) -> csr_array:
+    """Return the share that each raw column has in each feature of the last step."""
+    names = list(map(str, columns))
+    shares = eye_array(len(names), format="csr")
+    for step in steps.transformers:
+        features, sources = _list_sources(step, names)
+        shares = _divide_equally(sources, names) @ shares
+        names = features
+    last = steps.last
+    if hasattr(last, "feature_names_in_"):  # A model of a store encodes raw columns itself.
+        sources = _infer_sources(last, list(map(str, last.feature_names_in_)), names)
+        shares = _divide_equally(sources, names) @ shares
+    return shares
+
+
+def _list_sources(step: BaseEstimator, inputs: list[str]) -> tuple[list[str], list[Sequence[str]]]:
+    """Return the names of a transformer's features, and for each the inputs that it is made of."""
+    try:
+        is_named = hasattr(step, "feature_names_in_")
+        features = list(map(str, step.get_feature_names_out(None if is_named else inputs)))
+    except AttributeError:
+        raise IncompatibleError(
+            f"{type(step).__name__} cannot name its features, so shap_values cannot trace them to "
+            "columns: give it get_feature_names_out, as feature_names_out='one-to-one' does"
+        ) from None
+    if (sources := getattr(getattr(step, "_encoder", None), "sources", None)) is not None:
+        return features, sources
+    if hasattr(step, "powers_"):
+        return features, [np.compress(powers, inputs).tolist() for powers in step.powers_]
+    return features, _infer_sources(step, features, inputs)
+
+
+def _infer_sources(
+    step: BaseEstimator, features: Sequence[str], inputs: Sequence[str]
+) -> list[Sequence[str]]:
+    """Match features such as "country=NL" or "encoder__country_NL" with the longest input name."""
+    known = set(inputs)
+    sources: list[Sequence[str]] = []
+    for feature in features:
+        matches = filter(known.__contains__, _iter_prefixes(feature))
+        source = inputs[0] if len(inputs) == 1 else next(matches, None)
+        if source is None:
+            raise IncompatibleError(
+                f"the feature {feature!r} of {type(step).__name__} belongs to no single column, so "
+                "shap_values cannot trace it: use permutation_importance, or explain the steps "
+                "after this one"
+            )
+        sources.append([source])
+    return sources
+
+
+def _iter_prefixes(feature: str) -> Iterator[str]:
+    for name in (feature, feature.partition("__")[2], feature.rpartition("__")[2]):
+        plain = name.removeprefix("missingindicator_")
+        yield plain
+        yield from (plain[:i] for i in reversed(range(len(plain))) if plain[i] in _SEPARATORS)
+
+
+def _divide_equally(sources: Sequence[Sequence[str]], inputs: Sequence[str]) -> csr_array:
+    index_of = index_by_value(inputs)
+    lengths = np.array(list(map(len, sources)), np.intp)
+    indices = [index_of[name] for names in sources for name in names]
+    shares = 1.0 / lengths.repeat(lengths)
+    return csr_array((shares, indices, np.append(0, lengths.cumsum())), (len(sources), len(inputs)))
+
+
+# -- permutation importance ---------------------------------------------------------------------
+
+
+@with_progress("sampling the rows")
+def permutation_importance(
+    model: BaseEstimator,
+    X: Any,
+    y: Any = None,
+    *,
+    scoring: Any = None,
+    n_repeats: int = 5,
+    random_state: int | np.random.RandomState | None = None,
+    sample_weight: Any = None,
+    max_samples: int = 50_000,
+) -> Any:
+    """Measure how much a model's score falls when each raw column is shuffled.
+
+    Parameters
+    ----------
+    model : estimator or pipeline
+        A fitted classifier or regressor.
+    X : DataFrame of pandas, polars or Dask, array, Dataset, path or URL
+        The test set. It is read once, and the shuffles run in this process.
+    y : array-like of shape (n,) or str, optional
+        The target, or the name of its column in X. Omit it for a dataset.
+    scoring : str, callable, list or dict, optional
+        As in scikit-learn. The default is the model's ``score``.
+    n_repeats : int
+        The number of shuffles of each column.
+    random_state : int or RandomState, optional
+    sample_weight : array-like of shape (n,), optional
+    max_samples : int
+        A larger test set is replaced by a random sample of this many rows.
+
+    Returns
+    -------
+    Bunch, or a dict of them if `scoring` has several metrics
+        As in scikit-learn: ``importances`` of shape (n_columns, n_repeats), ``importances_mean``
+        and ``importances_std``. ``columns`` lists the columns, which are those of X without ``y``.
+
+    Raises
+    ------
+    IncompatibleError
+        If the rows must stay with parties, or X is a matrix of more than 2,000 columns.
+
+    References
+    ----------
+    Breiman 2001, "Random forests", section 10.
+
+    Examples
+    --------
+    >>> import pandas as pd
+    >>> import dask_dml as dml
+    >>> from dask_dml.linear_model import LinearRegression
+    >>> table = pd.DataFrame({"rooms": [1.0, 2.0, 3.0, 4.0], "floor": [0.0, 3.0, 0.0, 1.0]})
+    >>> model = LinearRegression().fit(table, 10 * table["rooms"])
+    >>> result = dml.inspection.permutation_importance(model, table, 10 * table["rooms"])
+    >>> result.columns[result.importances_mean.argmax()]
+    'rooms'
+    """
+    for name, count in {"n_repeats": n_repeats, "max_samples": max_samples}.items():
+        if not isinstance(count, int | np.integer) or count < 1:
+            raise ValueError(f"{name} must be a whole number of at least 1, found {count!r}")
+    scorer = check_scoring(model, scoring)
+    rows = open_test_set(model, X, y, sample_weight)
+    rows.require_poolable("permutation_importance")
+    sample, weight = sample_test_set(model, rows, max_samples)
+    table = sample.table
+    local_model = copy_for_blocks(model)
+    options = {} if weight is None else {"sample_weight": weight}
+
+    def score(shuffled: pd.DataFrame) -> Any:
+        return scorer(local_model, sample.rebuild(shuffled), sample.y, **options)
+
+    baseline = score(table)
+    donors = _draw_orders(len(table), n_repeats, random_state)
+    with filtering_warnings("ignore"):  # The baseline has given all warnings about these rows.
+        scores = list(score_shuffled(score, table, table.columns, table, donors))
+
+    def compare(own_baseline: float, own_scores: object) -> Bunch:
+        falls = own_baseline - np.array(own_scores)
+        return Bunch(
+            importances=falls,
+            importances_mean=falls.mean(axis=1),
+            importances_std=falls.std(axis=1),
+            columns=list(table.columns),
+        )
+
+    if not isinstance(baseline, dict):
+        return compare(baseline, scores)
+    return {
+        metric: compare(value, [[each[metric] for each in repeats] for repeats in scores])
+        for metric, value in baseline.items()
+    }
+
+
+def _draw_orders(n_rows: int, n_repeats: int, random_state: Any) -> list[NDArray[np.intp]]:
+    """Return the orders of the rows that scikit-learn tries for the same ``random_state``."""
+    seed = check_random_state(random_state).randint(np.iinfo(np.int32).max + 1, dtype=np.int64)
+    generator = np.random.RandomState(seed)
+    step = np.arange(n_rows)
+    orders = [np.arange(n_rows)]
+    for _ in range(n_repeats):
+        generator.shuffle(step)
+        orders.append(orders[-1][step])
+    return orders[1:]
+
+
+def score_shuffled(
+    score: Callable[[pd.DataFrame], Any],
+    table: pd.DataFrame,
+    columns: Sequence[Any] | pd.Index[Any],
+    source: pd.DataFrame,
+    donors: Sequence[NDArray[np.intp]],
+) -> Iterator[list[Any]]:
+    """For each column, yield the scores when it gets its values from ``donors`` of ``source``."""
+    for n_done, name in enumerate(columns):
+        report_stage("shuffling the columns", n_done, len(columns))
+        shuffled = table.copy()
+        scores = []
+        for rows in donors:
+            shuffled[name] = source[name].take(rows).set_axis(table.index)
+            scores.append(score(shuffled))
+        yield scores

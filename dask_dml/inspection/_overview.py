@@ -1,0 +1,285 @@
+"""The rows of a profile as people see it: each column's values, and their bearing on the target."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+import numpy as np
+import pandas as pd
+from numpy.typing import NDArray
+
+from dask_dml._html.formats import format_date, format_number, format_percent
+from dask_dml._numerics.matrix.statistics import ColumnStatistics
+from dask_dml._utils.objects import shorten_reprs
+from dask_dml._utils.typing import Array
+from dask_dml.inspection._raw_columns import RawColumn
+
+_N_BARS = 16
+_N_COMMONEST = 3
+_LABEL_LENGTH = 24
+# Values that never repeat suggest an id only if there are this many.
+_MIN_ID_ROWS = 100
+# The target is averaged over groups of at least this many rows, and smaller classes are ignored.
+_MIN_GROUP_ROWS = 10
+_MAX_CLASSES = 10
+# A column gets a hint if it explains this fraction of the target. See the benchmark "leaks".
+_MIN_LEAK_STRENGTH = 0.75
+
+
+class ColumnData(NamedTuple):
+    """What the passes over a table have learned about one of its raw columns."""
+
+    name: str
+    raw: RawColumn
+    statistics: ColumnStatistics
+    quantiles: Array  # of numbers, from 1 % to 99 %
+    # Its values in a sample of the rows, as numbers, days or the names of categories. All columns
+    # have the same rows. It is empty for parties, and for categories if there is no target.
+    sample: pd.Series[Any]
+
+
+class TargetLabel(NamedTuple):
+    """What a profile says of the target."""
+
+    name: str
+    measure: str  # what its means are, such as "rate of late = 1"
+    average: float
+    is_rate: bool
+
+    def format(self, mean: float) -> str:
+        """Return the text for a mean of the target."""
+        return format_percent(mean, 2) if self.is_rate else format_number(mean, 3)
+
+
+@dataclass(frozen=True)
+class Target:
+    """The target in the sampled rows."""
+
+    label: TargetLabel
+    values: Array  # NaN where it is missing
+    # What columns are to explain, shape (n, K): its ranks, or which class each row has. Weights
+    # balance the classes, so that a column that gives away a rare one counts as much.
+    responses: Array
+    weight: Array
+
+    @classmethod
+    def of(cls, name: str, sample: pd.Series[Any], is_category: bool) -> Target | None:
+        """Describe a target by its sampled values, or return None if there are none."""
+        if not is_category:
+            sample = sample.astype(float).where(np.isfinite(sample))
+        counts = sample.value_counts()
+        if counts.empty:
+            return None
+        if is_category or len(counts) <= 2:
+            return cls._of_classes(name, sample, counts)
+        label = TargetLabel(name, f"mean of {name}", sample.mean(), is_rate=False)
+        ranks = np.asarray(sample.rank(pct=True).fillna(0.0), np.float64)
+        return cls(label, sample.to_numpy(), ranks[:, None], np.asarray(sample.notna(), np.float64))
+
+    @classmethod
+    def _of_classes(cls, name: str, labels: pd.Series[Any], counts: pd.Series[int]) -> Target:
+        """Show the rate of the greater of two classes, or else of the most frequent one."""
+        shown = counts.index.max() if len(counts) == 2 else counts.index[0]
+        values = (labels == shown).astype(float).where(labels.notna())
+        label = TargetLabel(name, f"rate of {name} = {_shorten(shown)}", values.mean(), True)
+        frequent = counts[counts >= _MIN_GROUP_ROWS].iloc[:_MAX_CLASSES]
+        codes = frequent.index.get_indexer(pd.Index(labels))
+        is_in_class = codes[:, None] == np.arange(len(frequent))
+        weight = is_in_class @ (1.0 / frequent.to_numpy())
+        return cls(label, values.to_numpy(), is_in_class.astype(float), weight)
+
+    def average_by(self, groups: NDArray[np.intp], n_groups: int) -> list[float | None]:
+        """Return the mean in each of the groups from 0 to ``n_groups``, unless it is too small."""
+        by_group = pd.Series(self.values).groupby(groups).agg(["mean", "count"])
+        means = by_group["mean"][by_group["count"] >= _MIN_GROUP_ROWS]
+        return [means.get(group) for group in range(n_groups)]
+
+    def measure_strength(self, groups: NDArray[np.intp]) -> float:
+        """Return the R2 of predicting each row's response from the other rows of its group."""
+        weight = self.weight
+        if not weight.any():
+            return np.nan
+        deviations = self.responses - np.average(self.responses, axis=0, weights=weight)
+        weight_of_others = np.bincount(groups, weight)[groups] - weight
+        squares = 0.0
+        for deviation in deviations.T:
+            sum_of_others = np.bincount(groups, weight * deviation)[groups] - weight * deviation
+            # A row that is alone in its group gets the overall mean.
+            predicted = sum_of_others / np.where(weight_of_others > 1e-12, weight_of_others, np.inf)
+            squares += weight @ (deviation - predicted) ** 2
+        total = float(weight @ (deviations**2).sum(axis=1))
+        return max(1.0 - float(squares) / total, 0.0) if total > 1e-12 else np.nan
+
+
+@dataclass
+class ColumnOverview:
+    """One row of a profile. Its bars are those of a histogram, or its commonest values."""
+
+    name: str
+    kind: str
+    n_missing: int
+    n_distinct: int = 0
+    is_lower_bound: bool = False  # whether there may be more distinct values
+    is_id: bool = False
+    summary: str = ""
+    is_histogram: bool = False
+    labels: list[str] = field(default_factory=list)
+    fractions: list[float] = field(default_factory=list)
+    target_means: list[float | None] = field(default_factory=list)  # for each bar
+    target_if_missing: float | None = None
+    strength: float = np.nan  # see `Target.measure_strength`
+
+    @property
+    def distinct(self) -> str:
+        """The number of distinct values, as far as it is known."""
+        if not self.is_lower_bound:
+            return f"{self.n_distinct:,}"
+        return f"{self.n_distinct:,}+" if self.n_distinct else ""
+
+    @property
+    def is_leak(self) -> bool:
+        """Whether the column alone nearly gives the target."""
+        return self.strength >= _MIN_LEAK_STRENGTH
+
+    @property
+    def is_constant(self) -> bool:
+        """Whether all rows are alike."""
+        return not self.is_lower_bound and self.n_distinct + (self.n_missing > 0) == 1
+
+
+def describe_column(column: ColumnData, target: Target | None) -> ColumnOverview:
+    """Return a column's row in the profile."""
+    n_present = int(column.statistics.count)
+    overview = ColumnOverview(column.name, column.raw.kind, int(column.statistics.missing))
+    if not n_present:
+        overview.kind = "empty"
+        return overview
+    counts = _count_values(column)
+    is_constant = column.raw.family == "number" and _has_one_number(column.statistics)
+    overview.n_distinct = max(len(counts), is_constant)
+    overview.is_lower_bound = counts.sum() < n_present and not is_constant
+    overview.is_id = column.raw.kind == "id" or _resembles_id(column, counts)
+
+    has_few_numbers = column.raw.family == "number" and 0 < len(counts) <= _N_COMMONEST
+    if column.raw.family == "category" or has_few_numbers:
+        n_counted = n_present if column.raw.family == "category" else counts.sum()
+        groups = _list_commonest(overview, counts.nlargest(_N_COMMONEST) / n_counted, column.sample)
+    else:
+        groups = _draw_histogram(overview, column)
+    if target is not None and column.name != target.label.name:
+        n_bars = len(overview.labels)
+        groups = np.where(column.sample.isna(), n_bars, groups)
+        *overview.target_means, overview.target_if_missing = target.average_by(groups, n_bars + 1)
+        overview.strength = target.measure_strength(_group_similar_values(column))
+    return overview
+
+
+def _count_values(column: ColumnData) -> pd.Series[int]:
+    """Count each value in the whole table if the pass has done so, and else in the sample."""
+    if column.raw.family == "category":
+        return column.raw.counts
+    values = column.raw.sampled_days if column.raw.kind == "time" else column.sample
+    return pd.Series(values).value_counts()
+
+
+def _has_one_number(statistics: ColumnStatistics) -> bool:
+    return bool(statistics.minimum == statistics.maximum and not statistics.infinite)
+
+
+def _resembles_id(column: ColumnData, counts: pd.Series[int]) -> bool:
+    """Whether no value repeats, and they are whole numbers or single words."""
+    if len(counts) < _MIN_ID_ROWS or counts.max() > 1:
+        return False
+    if column.raw.family == "category":
+        return not counts.index.str.contains(" ").any()
+    return column.raw.family == "number" and all(value.is_integer() for value in counts.index)
+
+
+def _shorten(value: object) -> str:
+    text = f"{value:.10g}" if isinstance(value, float) else " ".join(str(value).split())
+    return text if len(text) <= _LABEL_LENGTH else f"{text[: _LABEL_LENGTH - 1]}…"
+
+
+def _list_commonest(
+    overview: ColumnOverview, fractions: pd.Series[float], sample: pd.Series[Any]
+) -> NDArray[np.intp]:
+    """Give a row a bar for each of some values. Return the bar of each sampled value, or -1."""
+    values = fractions.index
+    overview.labels = list(map(_shorten, values))
+    overview.fractions = fractions.tolist()
+    pairs = zip(overview.labels, overview.fractions, strict=True)
+    overview.summary = ", ".join(f"{label} ({fraction:.0%})" for label, fraction in pairs)
+    return values.get_indexer(pd.Index(sample))
+
+
+def _draw_histogram(overview: ColumnOverview, column: ColumnData) -> NDArray[np.intp]:
+    """Give a row a histogram, whose outer bars include the tails. Return each sampled row's bar."""
+    show: Callable[[float], str]
+    if column.raw.kind == "time":
+        show = format_date
+        values = column.raw.sampled_days
+        overview.summary = f"{show(column.raw.days.minimum)} to {show(column.raw.days.maximum)}"
+    else:
+        show = format_number
+        values = column.quantiles[np.isfinite(column.quantiles)]
+        if len(values) and column.sample.notna().any():  # Parties have only their quantiles.
+            values = np.clip(column.sample.dropna().to_numpy(), values[0], values[-1])
+        overview.summary = _summarize_numbers(column.statistics)
+    if not len(values):
+        return np.full(len(column.sample), -1)
+    edges = np.linspace(values.min(), values.max(), _N_BARS + 1)
+    if np.all(values % 1 == 0):  # Bars of unequal numbers of whole values would look like a comb.
+        step = np.ceil((values.max() - values.min() + 1) / _N_BARS)
+        edges = values.min() + step * np.arange((values.max() - values.min()) // step + 2)
+    bars = np.searchsorted(edges[1:-1], values, side="right")
+    overview.is_histogram = True
+    overview.labels = [f"from {show(edge)}" for edge in edges[:-1]]
+    overview.fractions = (np.bincount(bars, minlength=len(edges) - 1) / len(bars)).tolist()
+    return np.searchsorted(edges[1:-1], column.sample.to_numpy(float), side="right")
+
+
+def _summarize_numbers(statistics: ColumnStatistics) -> str:
+    facts = []
+    if statistics.n_finite:
+        facts.append(" to ".join(map(_format_extreme, (statistics.minimum, statistics.maximum))))
+        facts.append(f"mean {format_number(statistics.mean)}")
+    if statistics.n_finite > 1:
+        facts.append(f"std {format_number(float(np.sqrt(statistics.sample_variance)))}")
+    if statistics.infinite:
+        facts.append(f"{statistics.infinite:,} infinite")
+    return ", ".join(facts)
+
+
+def _format_extreme(value: float) -> str:
+    """Keep all digits of a whole number, which may be a year or an id."""
+    return f"{value:.15g}" if value % 1 == 0 else format_number(value)
+
+
+def _group_similar_values(column: ColumnData) -> NDArray[np.intp]:
+    """Group the sampled rows by category, or by small ranges. Missing values are one group."""
+    codes, _ = pd.factorize(column.sample, sort=column.raw.family != "category")
+    if column.raw.family != "category":
+        counts = np.bincount(codes + 1)[1:]
+        # The middle of a frequent value's ranks is far from all others, so it stays apart.
+        group_of_code = (2 * counts.cumsum() - counts) // (2 * _MIN_GROUP_ROWS)
+        codes = np.append(group_of_code, -1)[codes]
+    return np.asarray(codes + 1)
+
+
+def list_hints(columns: Sequence[ColumnOverview], target: TargetLabel | None) -> list[str]:
+    """Name the columns that should probably not be features."""
+    hints = []
+    leaks = sorted((each for each in columns if each.is_leak), key=lambda each: -each.strength)
+    if target is not None and leaks:
+        hints.append(
+            f"Nearly gives the target {target.name!r} alone: "
+            f"{shorten_reprs(each.name for each in leaks)}. Drop what is not known at the time of "
+            "a prediction, since that leaks the target."
+        )
+    if ids := [each.name for each in columns if each.is_id]:
+        hints.append(f"Looks like an id, since no value repeats: {shorten_reprs(ids)}.")
+    if constants := [each.name for each in columns if each.is_constant]:
+        hints.append(f"Constant or empty: {shorten_reprs(constants)}.")
+    return hints

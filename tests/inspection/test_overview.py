@@ -1,0 +1,124 @@
+"""The overview of a profile: a row for each column, its bearing on the target, and the hints."""
+
+from __future__ import annotations
+
+import pickle
+
+import dask.dataframe as dd
+import numpy as np
+import pandas as pd
+import pytest
+
+import dask_dml as dml
+from dask_dml.errors import DataError, IncompatibleError
+
+N = 2_000
+RNG = np.random.default_rng(0)
+KM = RNG.gamma(2.0, 100.0, N)
+LATE = 0.01 * KM + RNG.logistic(size=N) > 6.0  # about one row in twenty
+DAYS = pd.Timestamp("2024-01-01") + pd.to_timedelta(RNG.integers(0, 300, N), "D")
+TABLE = pd.DataFrame(
+    {
+        "order": [f"A{number}" for number in RNG.permutation(N)],
+        "km": KM,
+        "shop": RNG.choice(["web", "phone", None], N, p=[0.6, 0.3, 0.1]),
+        "ordered": DAYS,
+        "refunded": DAYS.where(LATE),
+        "fee": 5.0 * LATE + RNG.random(N),
+        "year": 2024,
+        "blank": None,
+        "late": np.where(LATE, "yes", "no"),
+    }
+)
+
+
+@pytest.mark.parametrize("kind", ["pandas", "dask", "store"])
+def test_each_column_has_a_row_and_hints_name_what_is_no_feature(kind, tmp_path):
+    if kind == "store":
+        result = dml.profile(dml.ingest(TABLE, tmp_path / "rows.zarr", target="late"))
+    else:
+        rows = dd.from_pandas(TABLE, npartitions=3) if kind == "dask" else TABLE
+        result = dml.profile(rows, target="late")
+    overview = result.overview
+    assert overview["missing"].to_dict() == TABLE.isna().sum().to_dict()
+    assert overview["distinct"].to_dict() == TABLE.nunique().map("{:,}".format).to_dict()
+    assert overview["values"]["ordered"] == "2024-01-01 to 2024-10-26"
+    leaks, ids, constants = result.hints
+    assert set(overview.index[overview["explains"] > 0.5]) == {"refunded", "fee"}
+    assert all(name in leaks for name in ("'refunded'", "'fee'"))
+    assert ids.endswith(": 'order'.")
+    assert constants.endswith(": 'year', 'blank'.")
+    page = result._repr_html_()
+    assert "rate of late = yes" in page
+    assert "<svg" in page
+    assert "<script" not in page
+    assert "nan" not in repr(result).lower()
+
+
+@pytest.mark.parametrize("target", ["late", "fee"])
+def test_a_store_of_features_is_shown_like_its_table(target, tmp_path):
+    table = TABLE[["km", "shop", target]].assign(status=np.where(LATE, "refund", "paid"))
+    table["fee" if target == "late" else "late"] = 1.0 * LATE
+    options = {"categorical": ["shop", "status"], "chunks": 700}
+    store = dml.ingest(table, tmp_path / "rows.zarr", target=target, **options)
+    stored = dml.profile(store).overview
+    raw = dml.profile(table, target=target).overview.loc[stored.index]
+    assert set(stored.index) == set(table) - {target}
+    np.testing.assert_allclose(stored["explains"], raw["explains"], atol=0.01)
+    assert stored["values"]["status"] == raw["values"]["status"]
+
+
+def test_the_target_is_averaged_over_the_bars_of_a_column():
+    page = dml.profile(TABLE, target="km")._repr_html_()
+    means = TABLE.groupby("shop", dropna=False)["km"].mean()
+    assert f"<span>{means['phone']:.0f}</span>" in page
+    assert f"{means[np.nan]:.0f} if missing" in page
+
+
+def test_distinct_values_from_a_sample_are_a_lower_bound_and_no_rows_are_kept():
+    result = dml.profile(np.random.default_rng(1).normal(size=(100_000, 2)), target="x1")
+    assert result.overview["distinct"].tolist() == ["65,536+"] * 2
+    assert len(pickle.dumps(result)) < 50_000
+
+
+def test_a_wide_table_stays_short_and_shows_its_leak():
+    X = pd.DataFrame(RNG.normal(size=(200, 1_000))).add_prefix("c")
+    result = dml.profile(X.assign(y=X["c700"] > 0.0), target="y")
+    page = result._repr_html_()
+    assert page.count("<tr>") < 40
+    assert "<strong>c700</strong>" in page
+    assert "alone: 'c700'." in result.hints[0]
+    assert len(repr(result).splitlines()) < 50
+
+
+def test_a_target_may_have_thousands_of_classes_or_no_values():
+    labels = np.arange(30_000) % 10_000
+    table = pd.DataFrame({"x": RNG.normal(size=len(labels)), "y": labels.astype(str), "none": None})
+    table["y"] = "class " + table["y"]
+    for target in ("y", "none"):
+        result = dml.profile(table, target=target)
+        assert len(result._repr_html_()) < 20_000
+        assert result.hints == ["Constant or empty: 'none'."]
+
+
+def test_names_and_values_are_escaped():
+    evil = "<img src=x onerror=alert(1)>"
+    table = pd.DataFrame({evil: ["<script>", "</div>"] * 50, f"{evil}2": ["<script>", "a"] * 50})
+    page = dml.profile(table, target=evil)._repr_html_()
+    assert "<img" not in page
+    assert "<script" not in page
+    assert "&lt;script&gt;" in page
+
+
+def test_a_wrong_target_and_single_rows_of_parties_are_refused(tmp_path):
+    for target in ("lat", TABLE["late"]):
+        with pytest.raises(DataError, match="target must name a column of data, such as 'order'"):
+            dml.profile(TABLE, target=target)
+    stores = [tmp_path / f"{name}.zarr" for name in ("north", "south")]
+    for store in stores:
+        dml.write_dataset(store, TABLE[["km", "fee"]], LATE)
+    dataset = dml.open_dataset(stores, join="rows", owners=["north", "south"])
+    with pytest.raises(IncompatibleError, match=r"profile\(target=\.\.\.\) needs values of single"):
+        dml.profile(dataset, target="fee")
+    with pytest.warns(dml.errors.DataWarning, match="counts in bins"):
+        assert "explains" not in dml.profile(dataset).overview
