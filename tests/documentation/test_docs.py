@@ -66,6 +66,15 @@ def test_a_common_search_term_is_in_a_heading_of_its_page(term, page):
     assert re.search(f"^#+ .*{term}", prose, re.IGNORECASE | re.MULTILINE)
 
 
+def test_the_code_on_the_front_page_needs_no_scrolling():
+    # In a window of 800 to 1,440 pixels, the theme's column has room for 90 characters.
+    front_page = "".join(
+        (ROOT / page).read_text("utf-8") for page in ("README.md", "docs/index.md")
+    )
+    lines = "".join(EXAMPLE.findall(front_page)).splitlines()
+    assert [line for line in lines if len(line) > 88] == []
+
+
 def public_names(module):
     """Yield the module and the name of everything public in `module` and its submodules."""
     for name in module.__all__:
