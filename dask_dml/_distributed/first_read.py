@@ -41,9 +41,8 @@ from dask_dml._partitions.blocks.block_source import (
 )
 from dask_dml._partitions.blocks.cache.fit_cache import FitCache
 from dask_dml._partitions.blocks.parties.access import packing_for_any_worker
-from dask_dml._partitions.collections.compute import compute_tasks
+from dask_dml._partitions.collections.compute import compute_tasks, to_parts
 from dask_dml._partitions.collections.dask_arrays import (
-    delayed_chunks,
     select_item,
     with_whole_samples,
 )
@@ -95,7 +94,7 @@ def load_source(
         for name, array in source.fields.items()
         if array.numblocks[0] == X.numblocks[0]
     }
-    chunks = list(zip(*(grid.ravel() for grid in delayed_chunks(*arrays.values())), strict=True))
+    chunks = list(zip(*(to_parts(array).ravel() for array in arrays.values()), strict=True))
     describe = partial(_describe, has_varying_rows(X), inspect)
     # If an array with other chunks shares tasks with X, the executor must read both together, since
     # a second read may give other rows.

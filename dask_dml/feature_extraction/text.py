@@ -34,9 +34,8 @@ from dask_dml._inputs.containers import as_float_type
 from dask_dml._inputs.coordinates import check_coordinates, remember_coordinates
 from dask_dml._inputs.rows import open_rows
 from dask_dml._inputs.transformer_input import FrameInput
-from dask_dml._partitions.collections.compute import compute_sum
+from dask_dml._partitions.collections.compute import compute_sum, to_parts
 from dask_dml._partitions.collections.dask_arrays import (
-    delayed_chunks,
     refuse_extra_dimensions,
 )
 from dask_dml._partitions.values.distinct_values import CodeLookup
@@ -359,7 +358,7 @@ class TfidfTransformer(  # type: ignore[call-arg]
         validate_params(self)
         matrix = rows.container.to_dask_array()
         count = delayed(count_columns, pure=False)
-        chunks = delayed_chunks(matrix)[0].ravel()
+        chunks = to_parts(matrix).ravel()
         totals = compute_sum([count(chunk) for chunk in chunks]).finish()
         frequencies = totals.get_documents_by_column(matrix.shape[1])
         self._fit_idf(frequencies, sum(totals.lengths), rows.dtype)

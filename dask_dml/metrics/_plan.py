@@ -26,7 +26,12 @@ from numpy.typing import NDArray
 from dask_dml._compat.stdlib import filtering_warnings, redirect_warnings
 from dask_dml._engine.data_summary import aligned_weight
 from dask_dml._engine.sums import add_all
-from dask_dml._partitions.collections.compute import TaskGraph, compute_tasks, reduce_in_tree
+from dask_dml._partitions.collections.compute import (
+    TaskGraph,
+    compute_tasks,
+    reduce_in_tree,
+    to_parts,
+)
 from dask_dml._partitions.collections.conversion import (
     lazy_arrays,
     refuse_missing,
@@ -34,7 +39,7 @@ from dask_dml._partitions.collections.conversion import (
     warn_of_order,
 )
 from dask_dml._partitions.collections.coordinates import check_same_coordinates, check_same_rows
-from dask_dml._partitions.collections.dask_arrays import delayed_chunks, is_federated, known_lengths
+from dask_dml._partitions.collections.dask_arrays import is_federated, known_lengths
 from dask_dml._partitions.values.dtypes import plain_values
 from dask_dml._utils.batches import (
     batch_slices,
@@ -239,8 +244,8 @@ class GraphPlan(Plan):
     def add_chunks(self, *arrays: da.Array) -> list[list[TaskRef]]:
         """Return references to the chunks of each array, which must span all its columns."""
         references = []
-        for grid in delayed_chunks(*arrays):
-            chunks = grid.ravel()
+        for array in arrays:
+            chunks = to_parts(array).ravel()
             self._graph.sources.append(chunks[0])  # The chunks of an array share their graph.
             references.append([TaskRef(chunk.key) for chunk in chunks])
         return references

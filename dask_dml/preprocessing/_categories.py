@@ -19,14 +19,14 @@ from sklearn.utils.validation import check_is_fitted
 from dask_dml._fit_wrapper import FitsNearWorkers
 from dask_dml._inputs.containers import LocalTable, Table, container_of, table_of
 from dask_dml._inputs.set_output import in_container
-from dask_dml._partitions.collections.compute import compute_sum, snapshot_function
+from dask_dml._partitions.collections.compute import compute_sum, snapshot_function, to_parts
 from dask_dml._partitions.collections.conversion import (
     column_names,
     lazy_arrays,
     refuse_missing,
     unwrap_array,
 )
-from dask_dml._partitions.collections.dask_arrays import delayed_chunks, ravel_column
+from dask_dml._partitions.collections.dask_arrays import ravel_column
 from dask_dml._partitions.collections.dask_frames import get_meta, map_partitions
 from dask_dml._partitions.values.category_keys import ABSENT
 from dask_dml._partitions.values.distinct_values import (
@@ -376,7 +376,7 @@ class _LazyLabels(NamedTuple):
 
     def list_classes(self) -> NDArray[Any]:
         count = delayed(_count_labels, pure=False)
-        counts = compute_sum([count(chunk) for chunk in delayed_chunks(self.values)[0]]).finish()
+        counts = compute_sum([count(chunk) for chunk in to_parts(self.values)]).finish()
         return np.asarray(counts.values)
 
     def encode(self, encoder: LabelEncoder) -> Any:

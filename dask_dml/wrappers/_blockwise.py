@@ -46,12 +46,11 @@ from dask_dml._inputs.raw_input import get_raw_columns, read_like_training, reme
 from dask_dml._inputs.rows import Rows, open_rows
 from dask_dml._partitions.blocks.block_source import DaskSource, dask_source
 from dask_dml._partitions.collections.base_dataset import BaseDataset
-from dask_dml._partitions.collections.compute import compute_tasks, snapshot_function
+from dask_dml._partitions.collections.compute import compute_tasks, snapshot_function, to_parts
 from dask_dml._partitions.collections.conversion import lazy_arrays
 from dask_dml._partitions.collections.coordinates import read_coordinates
 from dask_dml._partitions.collections.dask_arrays import (
     align_row_chunks,
-    delayed_chunks,
     flatten_samples,
     known_lengths,
     map_row_blocks,
@@ -604,8 +603,7 @@ def _scan_target(y: Any, needs_classes: bool) -> tuple[tuple[int, ...], NDArray[
     read = delayed(partial(_read_labels, needs_classes))
     # Convert y on its own, so that reading the labels does not compute X as well.
     (column,) = lazy_arrays(y=y).values()
-    (chunks,) = delayed_chunks(column)
-    results = compute_tasks([read(chunk) for chunk in chunks.ravel()], is_local=False)
+    results = compute_tasks([read(chunk) for chunk in to_parts(column).ravel()], is_local=False)
     lengths, labels = zip(*results, strict=True)
     return lengths, np.unique(np.concatenate(labels))
 

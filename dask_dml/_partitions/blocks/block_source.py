@@ -44,11 +44,10 @@ from dask_dml._numerics.matrix.operations import (
 )
 from dask_dml._partitions.collections.chunking import MIN_PARTS, choose_grid, split_rows
 from dask_dml._partitions.collections.coded_array import CodedArray, get_group_sizes
-from dask_dml._partitions.collections.compute import compute, to_parts
+from dask_dml._partitions.collections.compute import compute, compute_tasks, to_parts
 from dask_dml._partitions.collections.dask_arrays import (
     align_row_chunks,
     concatenate_columns,
-    delayed_chunks,
     known_lengths,
     with_known_chunks,
 )
@@ -516,9 +515,7 @@ class DaskSource:
         The tuple is ``(X, y)`` or ``(X, y, sample_weight)`` in the column chunk ``target_part``,
         and ``(X,)`` in the other column chunks. Pass the computed values to `make_raw_block`.
         """
-        arrays = map(undo_filling, self.arrays)
-        # Optimizing would fuse the tasks that the loaded chunks are to replace.
-        grids = list(map(to_parts, arrays)) if self.loaded.chunks else delayed_chunks(*arrays)
+        grids = [to_parts(undo_filling(array)) for array in self.arrays]
         feature_grid = np.hstack(grids[: len(self.parts)])
         # y and the weights have a single column chunk, so `ravel` gives one chunk per row chunk.
         targets = zip(*(grid.ravel() for grid in grids[len(self.parts) :]), strict=True)
@@ -646,12 +643,12 @@ def _estimate_value_nbytes(part: da.Array) -> float:
     # first non-empty chunk.
     heights, widths = part.chunks
     first_non_empty = int(np.argmax(np.array(heights) > 0))
-    first_chunk = part.to_delayed(optimize_graph=True)[first_non_empty][0]
+    first_chunk = to_parts(part)[first_non_empty][0]
     held = part.dask.get(first_chunk.key)
     if is_csr(held):  # It was persisted in this process, and is not sent to a cluster for this.
         nbytes = matrix_nbytes(held)
     else:
-        (nbytes,) = compute(delayed(matrix_nbytes)(first_chunk))
+        (nbytes,) = compute_tasks([delayed(matrix_nbytes)(first_chunk)], is_local=False)
     return float(nbytes / (heights[first_non_empty] * widths[0]))
 
 

@@ -242,6 +242,8 @@ class TaskGraph:
 def to_parts(collection: Any) -> NDArray[Any]:
     """Return the chunks or partitions as an array of Delayed objects, laid out like the chunks.
 
-    Their graphs are left unoptimized, so that a task shared by X and y runs only once.
+    Their graphs are left unoptimized, so that a task shared by X and y runs only once. Dask would
+    also fuse tasks under their old keys. If another thread submitted those keys unfused, the
+    scheduler would have two tasks for one key, and might never release them.
     """
     return np.array(collection.to_delayed(optimize_graph=False))

@@ -21,13 +21,12 @@ from numpy.typing import NDArray
 from dask_dml._compat.xarray import is_unread
 from dask_dml._numerics.matrix.categorical import CategoricalBlock, CodedMatrix, unwrap_coded_matrix
 from dask_dml._numerics.matrix.operations import BlockMatrix, as_dense
-from dask_dml._partitions.collections.compute import compute_tasks
+from dask_dml._partitions.collections.compute import compute_tasks, to_parts
 from dask_dml._partitions.collections.dask_arrays import (
     GRIDDED_ADVICE,
     LazyRows,
     align_row_chunks,
     as_chunked_array,
-    delayed_chunks,
     get_origin,
     has_origin,
     is_federated,
@@ -319,7 +318,7 @@ def call_on_partitions(
     # A column has another source, so its rows are matched with the partitions by position.
     arrays = lazy_arrays(X=open_blocks(frame), **columns)
     flat = {name: ravel_column(arrays[name], name) for name in columns}
-    chunks = delayed_chunks(*align_row_chunks(arrays["X"], **flat).values())
+    chunks = map(to_parts, align_row_chunks(arrays["X"], **flat).values())
     task = delayed(call, pure=False)
     return [
         task(*parts, function=function, partition_info={"number": number})
@@ -431,7 +430,7 @@ def compute_columns(**given: object) -> dict[str, NDArray[Any]]:
 def _compute_row_chunks(arrays: Mapping[str, da.Array]) -> dict[str, list[NDArray[Any]]]:
     """Compute arrays together, and return each as a list of chunks of whole rows."""
     whole_rows = [array if array.ndim == 1 else array.rechunk({1: -1}) for array in arrays.values()]
-    tasks = [grid.ravel().tolist() for grid in delayed_chunks(*whole_rows)]
+    tasks = [to_parts(array).ravel().tolist() for array in whole_rows]
     return dict(zip(arrays, compute_tasks(tasks, is_local=False), strict=True))
 
 

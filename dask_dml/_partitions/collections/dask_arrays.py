@@ -32,6 +32,7 @@ from dask_dml._partitions.collections.compute import (
     compute_tasks,
     current_workers,
     snapshot_function,
+    to_parts,
 )
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml.errors import DataError, IncompatibleError
@@ -372,19 +373,6 @@ def known_lengths(rows: object) -> tuple[int, ...] | None:
     return lengths
 
 
-def delayed_chunks(*arrays: da.Array) -> list[NDArray[Any]]:
-    """Return the chunks of each array as an object array of Delayed, shaped like its chunk grid.
-
-    If the arrays share tasks, we skip graph optimization so that those tasks run only once. Dask
-    optimizes each array separately, which would duplicate them. A non-deterministic source could
-    then give each array different rows.
-    """
-    # Layers alone would not tell, since a frame that is made from an array merges them.
-    names = [name for array in arrays for name in {*array.dask.layers, *array.dask}]
-    are_independent = len(set(names)) == len(names)
-    return [array.to_delayed(optimize_graph=are_independent) for array in arrays]
-
-
 def join_chunks(
     parts: Sequence[Any],
     converter: Callable[[Any], object],
@@ -469,7 +457,7 @@ def with_known_chunks(*arrays: da.Array) -> list[da.Array]:
     if not unknown:
         return list(arrays)
     shape_of = delayed(np.shape, pure=False)
-    tasks = [list(map(shape_of, chunks.ravel())) for chunks in delayed_chunks(*unknown)]
+    tasks = [list(map(shape_of, to_parts(array).ravel())) for array in unknown]
     shapes = compute_tasks(tasks, is_local=False)
     sized = {}
     for array, chunk_shapes in zip(unknown, shapes, strict=True):

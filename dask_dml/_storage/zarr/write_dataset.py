@@ -28,12 +28,11 @@ from dask_dml._numerics.matrix.operations import (
 from dask_dml._numerics.matrix.sampling import draw_sample
 from dask_dml._partitions.collections.chunking import BlockGrid, Layout, make_grid
 from dask_dml._partitions.collections.coded_array import CodedArray
-from dask_dml._partitions.collections.compute import compute_tasks
+from dask_dml._partitions.collections.compute import compute_tasks, to_parts
 from dask_dml._partitions.collections.conversion import is_frame, lazy_arrays, unwrap_array
 from dask_dml._partitions.collections.coordinates import check_same_rows, read_coordinates
 from dask_dml._partitions.collections.dask_arrays import (
     Sliced,
-    delayed_chunks,
     flatten_samples,
     refuse_extra_dimensions,
     with_known_chunks,
@@ -744,7 +743,7 @@ def _cut_rows(rows: InputRows, features: FeatureFormat, grid: BlockGrid) -> list
         X = CodedArray.wrap(X, features.sizes)
     arrays = {name: cut_rows(column, grid.row_chunks) for name, column in rows.columns.items()}
     arrays["X"] = X.rechunk((grid.row_chunks, grid.column_chunks))
-    pieces = dict(zip(arrays, delayed_chunks(*arrays.values()), strict=True))
+    pieces = {name: to_parts(array) for name, array in arrays.items()}
     return [
         _RowChunk(i, blocks, columns={name: pieces[name][i] for name in rows.columns})
         for i, blocks in enumerate(pieces["X"].tolist())

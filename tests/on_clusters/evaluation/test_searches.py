@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import os
 import signal
+from collections import defaultdict
 from pathlib import Path
 from uuid import uuid4
 
@@ -13,17 +14,36 @@ import dask.dataframe as dd
 import numpy as np
 import pandas as pd
 import pytest
+from distributed import Scheduler
 from sklearn.base import clone
 from sklearn.dummy import DummyRegressor
 from sklearn.pipeline import make_pipeline
 from support.clusters import wait_until, workers_of
 
 from dask_dml.chaos import compare
-from dask_dml.linear_model import LogisticRegression
-from dask_dml.model_selection import GridSearchCV, cross_val_predict
+from dask_dml.linear_model import LogisticRegression, Ridge
+from dask_dml.model_selection import GridSearchCV, cross_val_predict, cross_val_score
 from dask_dml.model_selection._joblib_backend import SharedPasses
 from dask_dml.naive_bayes import GaussianNB
 from dask_dml.preprocessing import StandardScaler
+
+
+@pytest.mark.slow
+def test_a_key_names_the_same_task_in_all_graphs(client, monkeypatch):
+    # The scheduler compares dependencies too, but only while it still knows the earlier graph.
+    def record(scheduler, keys, dsk, computation):
+        for key, task in dsk.items():
+            versions[key].add(frozenset(task.dependencies))
+        return generate(scheduler, keys, dsk, computation)
+
+    versions = defaultdict(set)
+    generate = Scheduler._generate_taskstates
+    monkeypatch.setattr(Scheduler, "_generate_taskstates", record)
+    values = np.random.default_rng(0).normal(size=(120, 3))
+    frame = dd.from_pandas(pd.DataFrame(values, columns=["a", "b", "y"]), npartitions=3)
+    cross_val_score(Ridge(), frame[["a", "b"]], frame["y"], cv=2)
+    assert versions
+    assert [key for key, each in versions.items() if len(each) > 1] == []
 
 
 @pytest.mark.slow
