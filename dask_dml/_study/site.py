@@ -29,11 +29,7 @@ from dask_dml._storage.parties.join import PartyReader, join_rows
 from dask_dml._storage.zarr.dataset import Dataset, list_classes, open_party_dataset
 from dask_dml._study.answers import Pool
 from dask_dml._study.disclosure import DisclosureRules, list_local_columns
-from dask_dml._study.executor import (
-    StudyExecutor,
-    count_by_party,
-    make_topic,
-)
+from dask_dml._study.executor import StudyExecutor, count_by_party, make_topic
 from dask_dml._study.exit import Exit, Topic, expect
 from dask_dml._study.link import WRONG_THREAD, Link
 from dask_dml._study.policy import Permission
@@ -268,12 +264,10 @@ class _StudyRows(JoinedRows):
                 (mask[own.start : own.stop],) = compute(lazy[own.start : own.stop])
             site.rules.check_filter(row_filter.columns, self._positions[mask])
             n_own = int(mask.sum())
-            if 0 < n_own < site_exit.policy.min_rows:
+            are_few = 0 < n_own < site_exit.policy.min_rows
+            if are_few:
                 site_exit.needed.add("resampling")
-            is_hidden = (
-                0 < n_own < site_exit.policy.min_rows
-                and "resampling" not in site_exit.policy.allows
-            )
+            is_hidden = are_few and "resampling" not in site_exit.policy.allows
             topic = Topic(f"the filter {row_filter}", {party: len(spans[party]) for party in spans})
             counts = site_exit.publish(topic, "number of rows", None if is_hidden else n_own, parse)
         for party, n_rows in counts.items():
@@ -287,7 +281,7 @@ class _StudyRows(JoinedRows):
         return mask
 
     def _disclose_bins(self, operation: str) -> None:
-        _get_site().exit.require("histograms", operation)
+        _get_site().require_histograms(operation)
 
     def _explain_refused_bins(self) -> str:
         return _get_site().explain_refusal("histograms")
