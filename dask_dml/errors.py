@@ -30,6 +30,12 @@ users would already catch for the same mistake::
 
 from __future__ import annotations
 
+import sys
+import types
+from traceback import walk_tb
+
+import dask
+
 __all__ = [
     "BudgetError",
     "ClusterError",
@@ -64,6 +70,9 @@ MALFORMED_CONTENT_ERRORS = (
     ValueError,
 )  # fmt: skip
 
+# The frames of these packages say nothing about a mistake in the user's input.
+_LIBRARIES = ("dask_dml", "dask", "distributed", "sklearn", "joblib", "contextlib", "concurrent")
+
 
 class DaskDMLError(Exception):
     """Base class of all dask_dml exceptions.
@@ -80,7 +89,29 @@ class DaskDMLError(Exception):
     """
 
 
-class DataError(DaskDMLError, ValueError):
+class _InputError(DaskDMLError):
+    """A mistake in the user's data or arguments, which the message alone explains."""
+
+    def _shorten_traceback(self, is_off: bool) -> None:
+        """Keep only the user's own frames. ``is_off`` is the setting ``dml.full-tracebacks``."""
+        if is_off:
+            return
+        kept = None
+        for frame, line in reversed(list(walk_tb(self.__traceback__))):
+            package, _, _ = frame.f_globals.get("__name__", "").partition(".")
+            if package not in _LIBRARIES:
+                kept = types.TracebackType(kept, frame, tb_lasti=-1, tb_lineno=line)
+        self.__traceback__ = kept
+        self.__cause__ = None  # This hides `__context__` too, but does not remove it.
+
+    def _render_traceback_(self) -> object:
+        """Format the error for IPython, also if it comes from the user's own ``compute()``."""
+        self._shorten_traceback(is_off=dask.config.get("dml.full-tracebacks", False))
+        formatter = sys.modules["IPython"].get_ipython().InteractiveTB
+        return formatter.structured_traceback(type(self), self, self.__traceback__)
+
+
+class DataError(_InputError, ValueError):
     """The data cannot be fitted, for example because of NaN, a single class or unequal lengths.
 
     Examples
@@ -95,7 +126,7 @@ class DataError(DaskDMLError, ValueError):
     """
 
 
-class IncompatibleError(DaskDMLError, ValueError, NotImplementedError):
+class IncompatibleError(_InputError, ValueError, NotImplementedError):
     """Two arguments are incompatible, such as a solver and a penalty that it does not support.
 
     Examples
@@ -110,7 +141,7 @@ class IncompatibleError(DaskDMLError, ValueError, NotImplementedError):
     """
 
 
-class IngestError(DaskDMLError, ValueError):
+class IngestError(_InputError, ValueError):
     """The input to `ingest` is unreadable, truncated or not numeric, so no dataset can be made.
 
     Examples

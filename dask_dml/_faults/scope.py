@@ -11,6 +11,8 @@ A scope gives four things to the code inside it:
 Public calls open a `Scope`, which costs nothing until the cluster is used. Each pass over the data
 opens one too, through `using_cluster`, so that no route is left out. Nested scopes with equal
 policies share one registration with the monitor. A scope belongs to its thread's context.
+
+An error in the user's input leaves the scope of a public call with a short traceback.
 """
 
 from __future__ import annotations
@@ -39,6 +41,7 @@ from dask_dml._compat.stdlib import ordering_catchers
 from dask_dml._faults.client import (
     cluster_client,
     current_client,
+    is_in_task,
     wait_for_reply,
 )
 from dask_dml._faults.cluster_upkeep import keep_planned_workers
@@ -49,8 +52,9 @@ from dask_dml._faults.python_versions import check_cluster_python
 from dask_dml._faults.shortage import ShortageTimer, fetch_shortage, wait_for_workers
 from dask_dml._faults.task_keys import SUPERVISED
 from dask_dml._faults.worker_demand import submit_keepalive
+from dask_dml._utils.config import read_setting
 from dask_dml._utils.context import set_within
-from dask_dml.errors import ClusterError, IncompatibleError, NoWorkersError
+from dask_dml.errors import ClusterError, IncompatibleError, NoWorkersError, _InputError
 
 _DEFAULT_POLICY = FaultPolicy()
 
@@ -117,6 +121,10 @@ class Scope:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        is_public_call = self._outer is None or self._owner is not None
+        # The client's setting decides. A job's driver has a copy of it, but a task does not.
+        if isinstance(error, _InputError) and is_public_call and not is_in_task():
+            error._shorten_traceback(is_off=read_setting("dml.full-tracebacks", "", bool))
         try:
             with _checking():
                 self._resources.close()

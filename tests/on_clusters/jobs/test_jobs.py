@@ -76,7 +76,11 @@ def test_warnings_and_errors_reach_the_caller_every_time(data, descent, problem)
     spoilt = problem.lazy(np.where(problem.X > 9.0, np.nan, problem.X))
     with pytest.raises(DataError, match="NaN") as raised:
         descent(runtime=ON_WORKER).fit(spoilt, data[1])
+    assert raised.value.__cause__ is None
+    with dask.config.set({"dml.full-tracebacks": True}), pytest.raises(DataError) as raised:
+        descent(runtime=ON_WORKER).fit(spoilt, data[1])
     assert "Traceback" in str(raised.value.__cause__)
+    assert "linear_model" in str(raised.value.__cause__)
 
 
 @pytest.mark.slow
