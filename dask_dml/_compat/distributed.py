@@ -115,6 +115,7 @@ __all__ = [
     "get_task_key",
     "get_versions",
     "heartbeat_interval",
+    "hiding_failures",
     "hiding_leak_warnings",
     "holding_cancelled_tasks",
     "in_loop",
@@ -132,6 +133,7 @@ __all__ = [
     "refresh_cluster_workers",
     "run_on_cluster_scheduler",
     "run_on_worker",
+    "run_via_scheduler",
     "runs_its_scheduler",
     "runs_its_workers",
     "shorten_batch_interval",
@@ -229,6 +231,31 @@ async def run_on_worker(
     """
     message = {"function": dumps(function), "args": dumps(args)}
     return _unpack_reply(await call_handler(pool, worker, "run", limit_s, **message))
+
+
+async def run_via_scheduler(client: Client, worker: str, function: Callable[..., object]) -> Any:
+    """Like `Client.run` for one worker. An error is returned rather than raised.
+
+    `Client.run` makes the scheduler log an error if the worker is lost meanwhile. ``function``
+    must not return bytes, since those are taken for a pickled error.
+    """
+    pickled = dumps(function)
+
+    # This is a local function, so that it is pickled by value for a scheduler without the package.
+    async def relay(dask_scheduler: Scheduler) -> object:
+        try:
+            reply = await dask_scheduler.rpc(worker).run(function=pickled, args=dumps(()))
+        except Exception as error:  # noqa: BLE001 - the caller decides how to handle it
+            return error
+        outcome = reply["result" if reply["status"] == "OK" else "exception"]
+        return outcome.data if isinstance(outcome, Serialize) else outcome
+
+    try:
+        outcome = await client.run_on_scheduler(relay)
+    except ValueError:  # The scheduler runs no code of its clients.
+        replies = await client.run(function, workers=[worker], on_error="return")
+        return replies[worker]
+    return loads(outcome) if isinstance(outcome, bytes) else outcome
 
 
 def _unpack_reply(reply: Any) -> Any:
@@ -600,6 +627,31 @@ def hiding_leak_warnings(is_expected: Callable[[], bool]) -> Iterator[None]:
     logger = logging.getLogger("distributed.worker.memory")
     # Dask's own filter comes second, or a hidden warning would silence real ones for minutes.
     logger.filters.insert(0, should_log)
+    try:
+        yield
+    finally:
+        logger.removeFilter(should_log)
+
+
+@contextmanager
+def hiding_failures(
+    worker: Worker,
+    errors: tuple[str, ...],
+    is_ours: Callable[[worker_state_machine.TaskState], bool],
+) -> Iterator[None]:
+    """Keep a worker from logging that our tasks have raised ``errors``, given as class names."""
+
+    def should_log(record: logging.LogRecord) -> bool:
+        if not str(record.msg).startswith("Compute Failed"):
+            return True
+        details: Any = record.args
+        match details:
+            case (key, _, _, str(error), _) if key in worker.state.tasks:
+                return not (error.startswith(errors) and is_ours(worker.state.tasks[key]))
+        return True
+
+    logger = logging.getLogger("distributed.worker")
+    logger.addFilter(should_log)
     try:
         yield
     finally:

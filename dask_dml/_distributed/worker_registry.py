@@ -14,7 +14,7 @@ import dask
 from dask.utils import parse_bytes
 from distributed import Client, Worker
 
-from dask_dml._compat.distributed import address_of, fetch_workers, in_loop
+from dask_dml._compat.distributed import address_of, fetch_workers, in_loop, run_via_scheduler
 from dask_dml._faults.client import require_synchronous
 from dask_dml._faults.policy import Restriction
 from dask_dml._faults.python_versions import check_cluster_python
@@ -319,10 +319,7 @@ class WorkerRegistry:
         If the package or its ``modules`` cannot be imported there, the version is "missing",
         followed by the error.
         """
-        replies = await self._client.run(
-            importer(self._prepare, modules), workers=[worker], on_error="return"
-        )
-        reply = replies.get(worker)
+        reply = await run_via_scheduler(self._client, worker, importer(self._prepare, modules))
         if isinstance(reply, ImportError):
             return f"missing ({reply})"
         return reply if isinstance(reply, str) else ""

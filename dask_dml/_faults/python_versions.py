@@ -21,6 +21,7 @@ from dask_dml._compat.distributed import (
     fetch_workers,
     get_scheduler_python,
     is_connected,
+    run_via_scheduler,
 )
 from dask_dml._compat.scheduler import set_worker_status
 from dask_dml.errors import WorkerPackageError
@@ -102,6 +103,7 @@ async def tell_workers(
         async with asyncio.timeout(limit_s):
             pythons = await fetch_worker_pythons(client)
             workers = [worker for worker, python in pythons.items() if python == PYTHON]
-            replies = await client.run(function, workers=workers, on_error="ignore")
-            return list(replies.values())
+            requests = (run_via_scheduler(client, worker, function) for worker in workers)
+            replies = await asyncio.gather(*requests)
+            return [reply for reply in replies if not isinstance(reply, Exception)]
     return []

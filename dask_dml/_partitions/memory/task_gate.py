@@ -24,6 +24,7 @@ from dask_dml._compat.dask_callbacks import passing_callback
 from dask_dml._compat.distributed import (
     admitting_tasks,
     get_executing_keys,
+    hiding_failures,
     hiding_leak_warnings,
     start_ready_tasks,
 )
@@ -36,6 +37,8 @@ from dask_dml._utils.resources import n_cores, release_arrow_memory
 _RETRY_MS = 200
 # The entry that we add to the state of Dask's local scheduler.
 _STATE_ENTRY = "dml-gate"
+# The call that has sent the task raises these errors, so a worker's log would only repeat them.
+_INPUT_ERRORS = ("DataError(", "IncompatibleError(", "IngestError(")
 
 
 class _TaskTurns:
@@ -100,6 +103,7 @@ class WorkerGate(WorkerPlugin):
         self._resources.callback(self._turns.close)
         self._resources.enter_context(admitting_tasks(worker, self._admit, _is_gated))
         self._resources.enter_context(hiding_leak_warnings(manager.is_in_control))
+        self._resources.enter_context(hiding_failures(worker, _INPUT_ERRORS, is_supervised))
         self._resources.enter_context(ordering_catchers)
         retries = PeriodicCallback(self._retry, _RETRY_MS)
         retries.start()
