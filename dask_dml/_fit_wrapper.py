@@ -17,7 +17,7 @@ from dask_dml._jobs.call import ResultParts
 from dask_dml._jobs.placement import keep_with_data, try_as_job
 from dask_dml._partitions.collections.coordinates import check_same_rows
 from dask_dml._runtime.restart import call_with_restarts
-from dask_dml._runtime.supervision import open_scope
+from dask_dml._runtime.supervision import keep_faults, open_scope
 from dask_dml._utils.pipelines import searches_cubes
 
 P = ParamSpec("P")
@@ -80,7 +80,11 @@ def _wrap_fit(cls: type, name: str, method: Callable[..., object]) -> Callable[.
                 return self if returned is fitted else returned
 
             # 3. Otherwise fit here, and again without any worker that proves faulty.
-            return call_with_restarts(self, partial(method, self, *args, **kwargs))
+            result = call_with_restarts(self, partial(method, self, *args, **kwargs))
+
+            # 4. If this is a step of a pipeline, the last step will report its faults.
+            keep_faults(self, scope)
+            return result
 
     return fit
 

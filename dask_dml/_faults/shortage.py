@@ -104,6 +104,8 @@ class ShortageTimer:
     def update(self, shortage: Shortage | None) -> None:
         """Record the current shortage, or its end if None. Raise `NoWorkersError` on timeout."""
         if shortage is None:
+            if self._reported_kind:
+                logger.warning("Workers are available: continuing")
             self._deadline_s = math.inf
             self._reported_kind = ""
             return
@@ -155,4 +157,4 @@ def wait_for_workers(
                 shortage = detect()
     finally:
         keepalive.release()
-    logger.warning("Workers are available: continuing")
+    timer.update(None)

@@ -50,6 +50,8 @@ class ProgressBar:
     >>> model = model.fit([[0.0], [1.0], [2.0], [3.0]], [0, 1, 0, 1])
     """
 
+    _stays = True  # whether the bar is left on the screen when it is closed
+
     def __init__(self) -> None:
         self._bar: tqdm[Any] | None = None
         # The (fraction done, time) after the first round, which is the baseline for the speed.
@@ -85,7 +87,9 @@ class ProgressBar:
         # Use the text version of tqdm, because widgets are not preserved in saved notebooks.
         from tqdm import tqdm
 
-        self._bar = tqdm(total=100.0, bar_format=_STAGE_FORMAT, delay=DELAY_S, file=_stream())
+        self._bar = tqdm(
+            total=100.0, bar_format=_STAGE_FORMAT, delay=DELAY_S, leave=self._stays, file=_stream()
+        )
         # If `close` is never called, this finalizer stops the redraw thread and restores logging.
         self._end_handler = weakref.finalize(self, _BarHandler(self._bar).end)
 
@@ -151,6 +155,10 @@ class ProgressBar:
 
 class DefaultBar(ProgressBar):
     """The bar of the outermost call, which the fits within that call share."""
+
+    def __init__(self, stays: bool = True) -> None:
+        super().__init__()
+        self._stays = stays
 
     def show_inner_round(self, event: Event) -> None:
         """Show that a fit within a search advances, since one such fit may cover all its steps."""

@@ -29,6 +29,7 @@ from dask_dml._utils.block_progress import block_observer
 from dask_dml._utils.call_site import without_repeated_warnings
 from dask_dml._utils.config import shows_progress_bars
 from dask_dml._utils.context import set_within
+from dask_dml._utils.pipelines import list_running_steps
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -164,7 +165,9 @@ def _start_call(
             callbacks.append(bar.show_inner_round)
     elif shows_progress_bars():
         if driver is None:
-            bar = DefaultBar()
+            # The steps of a pipeline take turns on one line, on which the last one stays.
+            is_early_step = any(step is not owner for step in list_running_steps()[-1:])
+            bar = DefaultBar(stays=not is_early_step)
             callbacks.append(bar)
         else:  # The bar is in the client.
             callbacks.append(EventForwarder(driver, history.run_id))

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import wraps
 from typing import ParamSpec, TypeVar
+from weakref import finalize
 
 import pandas as pd
 from distributed import Client
@@ -13,15 +14,19 @@ from distributed import Client
 from dask_dml._compat.distributed import is_connected, using_client
 from dask_dml._faults.client import cluster_client
 from dask_dml._faults.policy import FaultPolicy
-from dask_dml._faults.scope import Scope
+from dask_dml._faults.scope import RecordedFault, Scope, current_owner
 from dask_dml._monitoring.history import describe_fault, tabulate_faults
 from dask_dml._partitions.collections.coordinates import check_same_rows
 from dask_dml._partitions.memory.task_gate import gating_local_tasks
 from dask_dml._runtime.runtime import get_runtime
+from dask_dml._utils.pipelines import list_running_steps
 from dask_dml.errors import ClusterError
 
 P = ParamSpec("P")
 T = TypeVar("T")
+
+# The faults of an estimator's latest fit, by its `id`, since it need not be hashable.
+_faults_by_step: dict[int, list[RecordedFault]] = {}
 
 
 class Supervision(Scope):
@@ -117,6 +122,22 @@ def open_scope(estimator: object) -> Scope:
     """Return the scope for a call on an estimator, with the policy of its `Runtime`, if any."""
     runtime = get_runtime(estimator)
     return Scope(None if runtime is None else runtime.faults, owner=estimator)
+
+
+def keep_faults(step: object, scope: Scope) -> None:
+    """Keep the faults of a fit for `list_earlier_faults`, as a transformer has no ``faults_``."""
+    _faults_by_step.pop(id(step), None)
+    if faults := scope.list_faults():
+        _faults_by_step[id(step)] = faults
+        finalize(step, _faults_by_step.pop, id(step), None)
+
+
+def list_earlier_faults() -> list[RecordedFault]:
+    """If the last step of a pipeline is being fitted, return the faults of the other steps."""
+    steps = list_running_steps()
+    if not steps or steps.pop() is not current_owner():
+        return []
+    return [fault for step in steps for fault in _faults_by_step.get(id(step), ())]
 
 
 def supervised(function: Callable[P, T]) -> Callable[P, T]:

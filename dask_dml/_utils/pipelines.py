@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator, Mapping
 from importlib import import_module
+from traceback import walk_stack
 from typing import NamedTuple
 
 from sklearn.base import BaseEstimator
@@ -93,6 +95,18 @@ def flatten_pipeline(estimator: BaseEstimator) -> list[BaseEstimator]:
     if isinstance(estimator, Pipeline):
         return [step for _, child in estimator.steps for step in flatten_pipeline(child)]
     return [] if estimator is None or isinstance(estimator, str) else [estimator]
+
+
+def list_running_steps() -> list[BaseEstimator]:
+    """List the steps of the outermost pipeline whose method is running in this thread, if any.
+
+    scikit-learn does not tell a step that it is in a pipeline, so we look at the call stack.
+    """
+    # A reference to our own frame would be a cycle, which keeps the callers' data on the cluster.
+    for frame, _ in reversed(list(walk_stack(sys._getframe(1)))):
+        if frame.f_globals.get("__name__") == Pipeline.__module__:
+            return flatten_pipeline(frame.f_locals.get("self"))
+    return []
 
 
 def iter_steps(model: BaseEstimator) -> Iterator[BaseEstimator]:

@@ -29,6 +29,7 @@ from dask_dml._partitions.blocks.shuffle.plan import ShufflePlan
 from dask_dml._runtime.restart import finishing_run
 from dask_dml._runtime.runtime import ColumnRequest, Runtime
 from dask_dml._runtime.study import get_site
+from dask_dml._runtime.supervision import list_earlier_faults
 from dask_dml._topologies.topology import TrainingPlan
 from dask_dml.core._resumption import Resumption
 from dask_dml.errors import DataError
@@ -279,7 +280,9 @@ class _RunBuilder:
         return executor
 
     def _copy_faults(self) -> None:
-        """Add the faults of this call so far to the history."""
+        """Add the faults of this call so far, and of its pipeline, to the history."""
+        for fault in list_earlier_faults():
+            self._history.add_fault_if_new(fault.event, -1)  # Its rounds were another step's.
         for fault in self._settings.scope.list_owners_faults():
             self._history.add_fault_if_new(fault.event, fault.round)
 

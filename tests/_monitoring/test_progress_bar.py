@@ -109,6 +109,13 @@ def test_trees_are_counted_and_a_validation_set_may_end_them_early(shown, rows):
     assert "all rounds done" in text
 
 
+def test_a_pipeline_leaves_one_bar_and_a_transformer_its_own(shown, rows):
+    make_pipeline(TableVectorizer(), LogisticRegression()).fit(pd.DataFrame(rows[0]), rows[1])
+    assert shown().count("\n") == 1
+    TableVectorizer().fit(pd.DataFrame(rows[0]))
+    assert shown().count("\n") == 1
+
+
 def test_a_pipeline_shows_its_stages_from_the_first_one_on(shown, rows):
     make_pipeline(TableVectorizer(), LogisticRegression()).fit(pd.DataFrame(rows[0]), rows[1])
     text = shown()
