@@ -294,8 +294,7 @@ class MonitorClient:
         where = f"worker {event.worker}" if event.worker else "the scheduler"
         warn_at_call_site(
             f"the fault monitor failed on {where}: {event.evidence}. The fit continues, but "
-            f"{event.action}. The traceback is in the cluster's logs. Run `dask dml doctor` to "
-            "compare the installed versions, and please report this error.",
+            f"{event.action}. See the cluster's logs, run `dask dml doctor`, and please report it.",
             FaultWarning,
         )
 

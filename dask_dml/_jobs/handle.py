@@ -42,7 +42,7 @@ from dask_dml._jobs.pickling import CallResult, PickledCall, unpickle_result
 from dask_dml._monitoring.progress_bar import ProgressBar
 from dask_dml._storage.zarr.job_folder import read_log, read_stored_job
 from dask_dml._storage.zarr.locations import StoreLocation, resolve_location
-from dask_dml._utils.call_site import warn_at_call_site
+from dask_dml._utils.call_site import relay_warning, warn_at_call_site
 from dask_dml._utils.job_statuses import CANCELLED, ENDED, FAILED, FINISHED, QUEUED
 from dask_dml._utils.objects import join_reprs
 from dask_dml.errors import ClusterError, FaultWarning, FitError, StoreError
@@ -360,7 +360,7 @@ class Job:
             case EventMessage(int(index), event) if self._call is not None:
                 self._call.callbacks[index](event)
             case WarningMessage(text, category):
-                warn_at_call_site(text, category)
+                relay_warning(text, category)
             case LogMessage(name, level, text):
                 logging.getLogger(name).log(level, "%s", text)
             case OutputMessage(text):

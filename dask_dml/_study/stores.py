@@ -33,7 +33,7 @@ from dask_dml._study.disclosure import StoreSecrets, count_values, is_rare
 from dask_dml._study.exit import Exit, expect
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.context import set_within
-from dask_dml._utils.objects import shorten_list
+from dask_dml._utils.objects import list_few, shorten_list
 from dask_dml.errors import DataWarning, IncompatibleError
 
 _TARGET_DTYPES = {"b": "bool", "i": "int64", "u": "int64", "f": "float64"}  # All else is text.
@@ -70,7 +70,7 @@ def exchange_stores(exit: Exit, store: Dataset) -> tuple[dict[str, SiteStore], S
     stored_columns = store._raw_columns
     if unencoded := store.unencoded_columns:
         warn_at_call_site(
-            f"a study leaves out the dates and text in {shorten_list(unencoded)}: to use them, "
+            f"a study leaves out the dates and text in {list_few(unencoded)}: to use them, "
             "ingest them as numbers, or with categorical=[...]",
             DataWarning,
         )

@@ -9,6 +9,10 @@ from contextlib import AbstractContextManager
 from contextvars import ContextVar
 
 from dask_dml._utils.context import set_within
+from dask_dml._utils.objects import shorten_text
+
+# A warning fits on three lines of a screen.
+MAX_WARNING_CHARS = 300
 
 # Stack frames in these packages are skipped when looking for the user's call site.
 _LIBRARY_PREFIXES = ("dask_dml.", "sklearn.", "joblib.", "contextlib.")
@@ -26,6 +30,12 @@ def without_repeated_warnings() -> AbstractContextManager[None]:
 
 def warn_at_call_site(message: str, category: type[Warning]) -> None:
     """Issue a warning that points to the line from which the user called this package."""
+    # Our wordings leave room for a few names, but a path or a quoted error can have any length.
+    relay_warning(shorten_text(message, MAX_WARNING_CHARS), category)
+
+
+def relay_warning(message: str, category: type[Warning]) -> None:
+    """Like `warn_at_call_site`, but keep the message whole, since it may be another library's."""
     given = given_warnings.get()
     wording = _NAME_OR_NUMBER.sub(r"\g<name>", message)
     if given is not None and wording in given:

@@ -47,9 +47,25 @@ def shorten_list(values: Sequence[object], max_listed: int = 30) -> str:
     return f"{listed} and {n_more} more" if n_more > 0 else listed
 
 
-def shorten_reprs(values: Iterable[object]) -> str:
+def shorten_text(text: str, max_chars: int = 40) -> str:
+    """Leave out the middle of a long text. Names differ at their ends, and remedies come last."""
+    if len(text) <= max_chars:
+        return text
+    n_first = max_chars // 3
+    n_last = max_chars - n_first - len("...")
+    return f"{text[:n_first]}...{text[-n_last:]}"
+
+
+def list_few(values: Iterable[str], max_chars: int = 80) -> str:
+    """Like `shorten_list`, for up to five values that fit in ``max_chars``, but at least one."""
+    texts = list(map(shorten_text, values))
+    lists = (shorten_list(texts, n_listed) for n_listed in (5, 4, 3, 2))
+    return next((text for text in lists if len(text) <= max_chars), shorten_list(texts, 1))
+
+
+def shorten_reprs(values: Iterable[object], max_chars: int = 80) -> str:
     """Quote the first few values for a message, as in ``'age', 'income' and 3 more``."""
-    return shorten_list(list(map(repr, values)), 5)
+    return list_few(map(repr, values), max_chars)
 
 
 def join_reprs(values: Iterable[object]) -> str:

@@ -50,8 +50,7 @@ def check_target_means(names: Sequence[str], sample_weight: object, n_classes: i
         warn_of_columns(
             dict.fromkeys(unweighted, "its target means ignore the weights"),
             "The model has a sample_weight that TableVectorizer did not get. Pass it to both, as "
-            "in pipeline.fit(X, y, tablevectorizer__sample_weight=w, ...), or use scikit-learn's "
-            "metadata routing.",
+            "in pipeline.fit(X, y, tablevectorizer__sample_weight=w, ...).",
         )
     if n_classes > 2:
         averaged = (feature.column for feature in features if not feature.is_share)

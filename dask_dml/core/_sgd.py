@@ -61,8 +61,8 @@ def adapt_to_blocks(
         return schedule
     if run.source.columns.is_owned:
         remedy = (
-            "Rows cannot be shuffled between parties, so prefer a model that sums exact gradients, "
-            "such as LogisticRegression, Ridge or Minimizer(solver='lbfgs')"
+            "Rows cannot be shuffled between parties, so prefer an exact model, such as "
+            "LogisticRegression or Ridge"
         )
     else:
         remedy = "Call fit with shuffle=True, or store the rows in random order"

@@ -29,7 +29,10 @@ def warn_of_first_round(estimator: object, has_given_set: bool) -> None:
     """Warn that no later round has improved on the first."""
     advice = "The features may not predict the target, or the learning rate may be too high"
     if has_given_set:
-        advice = f"Check that X_val is prepared like X. {PIPELINE_RECIPE}"
+        advice = (
+            "Check that X_val is prepared like X. If a pipeline does not transform X_val, give "
+            "its last step pipeline[:-1].transform(X_val)"
+        )
     warn_at_call_site(
         f"early stopping has kept only the first round of {type(estimator).__name__}, because no "
         f"later one did better on the validation set. {advice}",

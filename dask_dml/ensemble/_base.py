@@ -54,6 +54,7 @@ from dask_dml._tables.encoding.category_codes import (
 from dask_dml._tables.encoding.encoders import FrameEncoder
 from dask_dml._utils.batches import predict_in_batches
 from dask_dml._utils.call_site import warn_at_call_site
+from dask_dml._utils.objects import shorten_reprs
 from dask_dml._utils.param_validation import (
     BinCount,
     Count,
@@ -406,7 +407,7 @@ class TreeEstimator(RunParameters, Estimator):
             names = [self._feature_schema.display_names[column] for column in sorted(columns)]
             warn_at_call_site(
                 f"{type(self).__name__}(warm_start=True) keeps the bins of the first fit, so the "
-                f"new trees cannot tell apart the new values of {names[:10]}: set "
+                f"new trees cannot tell apart the new values of [{shorten_reprs(names)}]: set "
                 "warm_start=False, and fit on the old and the new rows together",
                 DataWarning,
             )

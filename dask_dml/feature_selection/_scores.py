@@ -15,6 +15,7 @@ from dask_dml._engine.class_sums import ClassQuery, compute_class_moments, compu
 from dask_dml._engine.query import Query
 from dask_dml._inputs.rows import get_parties, open_rows
 from dask_dml._utils.call_site import warn_at_call_site
+from dask_dml._utils.objects import shorten_reprs
 from dask_dml._utils.typing import Array
 from dask_dml.core._estimator import Estimator
 from dask_dml.errors import DataError
@@ -83,7 +84,8 @@ def f_classif(X: Any, y: Any = None) -> tuple[Array, Array]:
     between = sum(each.weight * (each.mean - sums.summary.mean) ** 2 for each in classes)
     within = sum(each.scatter for each in classes)
     if np.any(within == 0.0) and np.any(between == 0.0):
-        warn_at_call_site(f"Features {np.flatnonzero(within == 0.0)} are constant.", UserWarning)
+        constant = shorten_reprs(np.flatnonzero(within == 0.0).tolist())
+        warn_at_call_site(f"Features [{constant}] are constant.", UserWarning)
     dof_between = len(classes) - 1
     dof_within = sums.summary.n_rows - len(classes)
     with np.errstate(divide="ignore", invalid="ignore"):

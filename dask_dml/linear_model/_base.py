@@ -28,7 +28,7 @@ from dask_dml._solvers.protocol import Optimizer, OptimizerState
 from dask_dml._topologies.topology import TrainingPlan
 from dask_dml._utils.arrays import squeeze_outputs
 from dask_dml._utils.call_site import warn_at_call_site
-from dask_dml._utils.objects import join_reprs, shorten_reprs
+from dask_dml._utils.objects import shorten_reprs
 from dask_dml._utils.param_validation import Count, PositiveOrInf, with_parameters
 from dask_dml._utils.typing import Array
 from dask_dml.core._estimator import RunParameters, WeightedClasses
@@ -191,7 +191,7 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         self._warn_unless_converged(worst_state, advice, better_solver)
         if leaky:
             warn_at_call_site(
-                f"{join_reprs(leaky)} alone can separate the classes perfectly in "
+                f"{shorten_reprs(leaky)} alone can separate the classes perfectly in "
                 "thousands of rows, which suggests target leakage. Drop features that are not "
                 "available at prediction time",
                 DataWarning,
@@ -262,9 +262,8 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         blanks = list(filter(is_blank_feature, getattr(self, "feature_names_in_", ())))
         if reason == NO_OPTIMUM and blanks:
             return (
-                f"{advice_by_reason.get(reason, 'Add a penalty')}. If the blanks of "
-                f"{shorten_reprs(blanks)} all have one outcome, drop them or fill them with "
-                "SimpleImputer(strategy='most_frequent') instead"
+                f"Set alpha > 0. If the blanks of {shorten_reprs(blanks, 30)} all have one "
+                "outcome, drop them or use SimpleImputer(strategy='most_frequent')"
             )
         if reason in advice_by_reason:
             return advice_by_reason[reason]

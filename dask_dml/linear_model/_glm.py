@@ -83,8 +83,8 @@ class _GeneralizedLinear(SolverParameters, LinearRegressor):
 
     _starts_from_sample = True
     _advice: ClassVar[dict[str, str]] = {
-        NO_OPTIMUM: "A hyperplane separates some samples with a target of 0 from the rest, so the "
-        "optimal coefficients are infinite; set alpha > 0, or drop those samples"
+        NO_OPTIMUM: "A hyperplane separates some samples with a target of 0 from the rest: set "
+        "alpha > 0, or drop those samples"
     }
 
     @property

@@ -19,7 +19,7 @@ from scipy.special import chdtrc, gammaln, ndtr, ndtri, stdtr, stdtrit
 
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.display import Printed
-from dask_dml._utils.objects import group_by, join_reprs
+from dask_dml._utils.objects import group_by, shorten_reprs
 from dask_dml._utils.typing import Array
 from dask_dml.core._encoded_features import list_target_means
 from dask_dml.errors import DataWarning, IncompatibleError
@@ -151,9 +151,8 @@ def _describe_target_means(names: Iterable[str]) -> str:
         return ""
     return (
         "The intervals and p-values are not valid beside the target means of "
-        f"{join_reprs(columns)}, which were computed from y. For valid ones, give every "
-        "category its own feature, with TableVectorizer(high_cardinality='one-hot', "
-        "max_categories=...), which also omits the means of words and numbered ids."
+        f"{shorten_reprs(columns)}, which were computed from y. For valid ones, use "
+        "TableVectorizer(high_cardinality='one-hot', max_categories=...)"
     )
 
 

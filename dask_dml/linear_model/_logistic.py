@@ -126,8 +126,8 @@ class LogisticRegression(SolverParameters, LogisticClassifier):
     """
 
     _advice: ClassVar[dict[str, str]] = {
-        NO_OPTIMUM: "The classes are separable, completely or in part, so the coefficients diverge "
-        "without a penalty; set C to a finite number, or alpha > 0"
+        NO_OPTIMUM: "The classes are separable, at least in part: set C to a finite number, or "
+        "alpha > 0"
     }
 
     C: PositiveOrInf | Literal["deprecated"] = field(default=1.0, kw_only=False)

@@ -37,7 +37,7 @@ from dask_dml._partitions.collections.conversion import (
     refuse_missing,
 )
 from dask_dml._partitions.collections.coordinates import check_same_rows
-from dask_dml._utils.call_site import warn_at_call_site
+from dask_dml._utils.call_site import relay_warning
 from dask_dml._utils.dask_ml_names import accepts_dask_ml_arguments
 from dask_dml._utils.objects import without_keys
 from dask_dml.errors import IncompatibleError
@@ -101,7 +101,7 @@ def _compute_metric(metric: Metric, columns: dict[str, Any]) -> Any:
         finish = partial(record_warnings, _finish)
         result, caught = reduce_columns(columns, partial(_reduce, metric, finish))
         for message, category in caught:
-            warn_at_call_site(message, category)
+            relay_warning(message, category)
         return result
     # Bins would have to travel as the answer to a query, which other parties cannot see.
     has_sums = metric.discloses == "sums" and not metric.needs_classes

@@ -26,7 +26,7 @@ from dask_dml._faults.scope import using_cluster
 from dask_dml._faults.task_keys import SEARCH_FIT
 from dask_dml._partitions.collections.compute import key_about
 from dask_dml._partitions.collections.dask_frames import unchanged
-from dask_dml._utils.call_site import warn_at_call_site
+from dask_dml._utils.call_site import relay_warning
 from dask_dml._utils.packing import pack_call
 from dask_dml.errors import ClusterError
 from dask_dml.model_selection._candidate_fits import (
@@ -50,7 +50,7 @@ class _Outcome(Generic[T]):
     def deliver(self) -> T:
         """Issue the warnings in this process, and return the result."""
         for message, category in self.warnings:
-            warn_at_call_site(message, category)
+            relay_warning(message, category)
         return self.result
 
 

@@ -52,7 +52,7 @@ from dask_dml._utils.arrays import locate_largest
 from dask_dml._utils.batches import chunk_edges
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
-from dask_dml._utils.objects import without_keys
+from dask_dml._utils.objects import shorten_reprs, without_keys
 from dask_dml._utils.param_validation import (
     AboveOne,
     Count,
@@ -735,7 +735,7 @@ def _pad_missing_classes(
 ) -> NDArray[Any]:
     """Give the classes that a model has not ``seen`` the lowest score, as scikit-learn does."""
     missing = np.setdiff1d(classes, seen).tolist()
-    problem = f"a training fold lacks the classes {missing}: use a stratified cv"
+    problem = f"a training fold lacks the classes [{shorten_reprs(missing)}]: use a stratified cv"
     if scores.shape[1:] != seen.shape:
         raise ValueError(f"{method} does not give one column for each class, and {problem}")
     warn_at_call_site(problem, RuntimeWarning)

@@ -26,7 +26,7 @@ from dask_dml._tables.encoding.summaries import MAX_COUNTED_CATEGORIES
 from dask_dml._tables.encoding.surrogate import SurrogateSample
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
-from dask_dml._utils.objects import join_reprs
+from dask_dml._utils.objects import shorten_reprs
 from dask_dml.errors import DataError, DataWarning
 from dask_dml.preprocessing._base import LazyTransformer, plain_text
 from dask_dml.preprocessing._category_lookup import CategoryLookup, resolve_float_aliases
@@ -292,8 +292,8 @@ class OrdinalEncoder(BaseEncoder, sklearn.preprocessing.OrdinalEncoder):
         numbers = [name for name, dtype in source.dtypes.items() if dtype.kind in "iuf"]
         if numbers and any(isinstance(dtype, pd.CategoricalDtype) for dtype in source.dtypes):
             warn_at_call_site(
-                "OrdinalEncoder encodes all columns, as in scikit-learn, so the numbers in "
-                f"{join_reprs(numbers)} become codes too. To keep them, use "
+                "OrdinalEncoder encodes all columns, so the numbers in "
+                f"{shorten_reprs(numbers, 50)} become codes too. To keep them, use "
                 "make_column_transformer((OrdinalEncoder(), categorical_columns), "
                 "remainder='passthrough'); if they are categories, give them that type.",
                 DataWarning,

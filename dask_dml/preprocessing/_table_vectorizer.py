@@ -793,9 +793,8 @@ def _warn_about_unused_data(choices: Sequence[EncoderChoice]) -> None:
             partly_read[choice.column] = choice.unread + advice
     warn_of_columns(
         dropped | partly_read,
-        "TableVectorizer does not use all of the table. If that is as you intend, drop these "
-        "columns to silence this warning; otherwise, correct them or set their kinds with "
-        "encodings=...",
+        "TableVectorizer does not use all of the table; see describe(). Drop or correct these "
+        "columns, or set encodings=...",
     )
 
 
@@ -806,21 +805,18 @@ def _warn_about_target_means(choices: Sequence[EncoderChoice], preferred: Folds)
             problems[name] = means.caveat
         elif means.is_confined:
             problems[name] = (
-                f"its categories hardly recur in other {means.folds}, so the model can learn "
-                "little from them. Drop it, give fold_by a column with more groups, or pass "
-                "fold_by=None if all rows are independent"
+                f"its categories hardly recur in other {means.folds}. Drop it, give fold_by a "
+                "column with more groups, or pass fold_by=None if all rows are independent"
             )
         elif means.folds == AtRandom() != preferred:
             problems[name] = (
-                "many rows of a category are identical, and count as separate observations. If "
-                "so, pass fold_by=None. Copies, as after oversampling, leak their target: name a "
-                "column that marks them with fold_by, or encode this one as 'one-hot'"
+                "many rows of a category are identical. Copies leak their target: mark them with "
+                "fold_by, or encode it as 'one-hot'. If they are not copies, pass fold_by=None"
             )
         elif means.do_rows_agree:
             problems[name] = (
                 "nearly all rows of a category have the same target, so the model will rely on it. "
-                "Drop it if new rows will have new categories, as with the id of an order whose "
-                "lines share a label"
+                "Drop it if new rows will have new categories, as with the id of an order"
             )
         elif (
             isinstance(preferred, ByPeriod)

@@ -40,7 +40,7 @@ def test_vectors_become_features_and_other_nested_columns_are_left_out(tmp_path,
     table = pa.table({"e": [None, *VECTORS[1:]], **others})
     pq.write_table(table[:1], tmp_path / "0.parquet")
     pq.write_table(table[1:], tmp_path / "1.parquet")
-    with pytest.warns(DataWarning, match="(?s)ragged.*tags.*address.*key.*binary"):
+    with pytest.warns(DataWarning, match="(?s)ragged.*binary.*tags.*address.*key"):
         features = np.asarray(TableVectorizer().fit_transform(read(tmp_path)))
     assert_allclose(features, [[0, 0, 0], *scale(VECTORS[1:])], atol=1e-6)
 

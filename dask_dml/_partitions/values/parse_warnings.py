@@ -16,13 +16,15 @@ from uuid import uuid4
 from distributed import Client, Worker, default_client, get_worker
 
 from dask_dml._compat.distributed import warn_clients
-from dask_dml._utils.call_site import get_call_site, given_warnings
-from dask_dml._utils.objects import without_keys
+from dask_dml._utils.call_site import MAX_WARNING_CHARS, get_call_site, given_warnings
+from dask_dml._utils.objects import shorten_reprs, shorten_text, without_keys
 from dask_dml.errors import DataWarning
 
 _TOPIC = "dml-unread"
-# Maximum number of columns to list in one warning.
+# Maximum number of columns to list in one error.
 _MAX_LISTED_COLUMNS = 20
+# The room for the names of the columns that a warning does not describe.
+_OTHERS_CHARS = 45
 
 
 # The type of a function that turns the problems found in a table into one warning message per
@@ -51,11 +53,29 @@ def describe_columns(problems: Mapping[str, str], title: str) -> str:
     return "\n".join(lines)
 
 
+def summarize_columns(problems: Mapping[str, str], title: str) -> str:
+    """Like `describe_columns`, but in three lines: describe the first columns, and count others."""
+    names = list(problems)
+    heading = [title] if title else []
+    for n_described in (3, 2, 1):
+        lines = [
+            f"column {shorten_reprs([name])}: {problems[name]}" for name in names[:n_described]
+        ]
+        if others := names[n_described:]:
+            lines.append(f"see also {shorten_reprs(others, _OTHERS_CHARS)}")
+        message = "\n".join(heading + lines)
+        n_excess = len(message) - MAX_WARNING_CHARS
+        if n_excess <= 0 and len(heading + lines) <= 3:
+            return message
+    return message.replace(lines[0], shorten_text(lines[0], max(len(lines[0]) - n_excess, 40)))
+
+
 def describe_unparsed(n_unread: int, n_rows: int, n_values: int, example: str) -> str:
     """Return a message that says how many rows count as missing because they cannot be parsed.
 
     ``n_values`` is the number of distinct unparsable values, or 0 if that is unknown.
     """
+    example = shorten_text(example)
     if n_values == 1:
         problem = f"{example} cannot be read or has two meanings"
     else:
@@ -199,10 +219,11 @@ def _warn_of_columns(
         problems = without_keys(problems, warned)
         warned.update(problems)
     if problems:
-        _warn(describe_columns(problems, title), caller)
+        _warn(summarize_columns(problems, title), caller)
 
 
 def _warn(message: str, caller: tuple[str, int]) -> None:
+    message = shorten_text(message, MAX_WARNING_CHARS)
     if (worker := _current_worker()) is None:
         # `warnings.warn` records every distinct message, which would leak memory in a web service.
         warnings.warn_explicit(message, DataWarning, *caller)

@@ -11,7 +11,7 @@ import numpy as np
 from dask_dml._partitions.collections.base_dataset import BaseDataset, Lookalike
 from dask_dml._partitions.collections.raw_columns import RawColumns
 from dask_dml._utils.call_site import warn_at_call_site
-from dask_dml._utils.objects import join_reprs
+from dask_dml._utils.objects import join_reprs, shorten_reprs
 from dask_dml._utils.serialization import Encoded, decode
 from dask_dml.errors import DataError, DataWarning, IncompatibleError, StoreFormatError
 
@@ -97,8 +97,8 @@ class Ownership:
                 )
         if len(unrecognized) > 1:
             warn_at_call_site(
-                f"the stores of {join_reprs(unrecognized)} have equally many unnamed columns, so "
-                "predictions are wrong unless they are in the order of the fit, "
+                f"the stores of {shorten_reprs(unrecognized, 50)} have equally many unnamed "
+                "columns, so predictions are wrong unless they are in the order of the fit, "
                 f"{join_reprs(self.columns)}: write them with feature_names to have that checked",
                 DataWarning,
             )

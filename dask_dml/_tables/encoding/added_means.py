@@ -150,9 +150,8 @@ def _add_word_means(
     may_part_variants = isinstance(means.folds, ByValues)
     if may_part_variants and not is_requested and _do_rare_words_agree(words, means):
         caveat = (
-            "rows that share a rare word nearly always have the same target, so the model will "
-            "rely on it. If they are variants of one text, name a column that marks them with "
-            "fold_by. Otherwise, give it the kind 'words' in encodings"
+            "rows that share a rare word nearly always have the same target. Mark variants of one "
+            "text with fold_by, or else give it the kind 'words' in encodings"
         )
         means = replace(means, caveat=caveat)
 

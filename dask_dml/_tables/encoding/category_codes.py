@@ -142,8 +142,8 @@ def warn_of_temporal_categories(frame: pd.DataFrame) -> None:
     """Warn of dates and durations among the columns whose categories are being learned."""
     warn_of_columns(
         {str(name): TEMPORAL_ADVICE for name, column in frame.items() if _looks_temporal(column)},
-        "Dates and durations that are categories may count as unseen if new rows have another "
-        "dtype, as they do from JSON or CSV. Dates that are text need to_datetime first.",
+        "Dates and durations that are categories may count as unseen in rows from JSON or CSV. "
+        "Text needs to_datetime first.",
     )
 
 

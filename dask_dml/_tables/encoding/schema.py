@@ -60,6 +60,7 @@ from dask_dml._tables.encoding.encoders import (
 )
 from dask_dml._tables.encoding.select_encoder import EncoderChoice
 from dask_dml._tables.encoding.summaries import ColumnSummary, TableSummary
+from dask_dml._utils.objects import shorten_text
 from dask_dml._utils.resources import release_arrow_memory
 from dask_dml.errors import DataError
 
@@ -349,7 +350,7 @@ def _describe_unusable(
         return f"empty in all {n_rows:,} rows, but {percent} % of the training rows had a value"
     example, _ = _most_frequent(findings)
     return (
-        f"only unseen categories, such as {example}, in {n_rows:,} rows; write "
+        f"only unseen categories, such as {shorten_text(example)}, in {n_rows:,} rows; write "
         "them as in the training data"
     )
 

@@ -64,7 +64,7 @@ from dask_dml._tables.readers.file_schema import CsvOptions, unique_names
 from dask_dml._tables.readers.listing import Format, describe_files, list_files
 from dask_dml._tables.readers.read_frame import open_tables
 from dask_dml._utils.call_site import warn_at_call_site
-from dask_dml._utils.objects import shorten_list, without_keys, without_none
+from dask_dml._utils.objects import list_few, shorten_list, without_keys, without_none
 from dask_dml._utils.paths import check_options
 from dask_dml.errors import DataError, IngestError
 
@@ -548,7 +548,7 @@ def _check_missing(summary: TableSummary, roles: ColumnRoles, missing: Missing, 
         missing_counts = without_keys(missing_counts, roles.features)
     if not missing_counts:
         return
-    listed = ", ".join(f"{name} ({count:,})" for name, count in missing_counts.items())
+    listed = list_few(f"{name} ({count:,})" for name, count in missing_counts.items())
     if missing == "error":
         raise IngestError(
             f"{label} has missing values: {listed}. Leave out these rows with missing='drop', keep "

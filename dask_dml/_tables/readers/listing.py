@@ -32,7 +32,7 @@ from dask_dml._partitions.values.parse_warnings import warn_of_data
 from dask_dml._storage.remote_access import explain_access_errors, options_of
 from dask_dml._tables.readers.delta import is_delta_table, list_delta_files
 from dask_dml._tables.readers.table_formats import refuse_versioned_tables
-from dask_dml._utils.objects import shorten_list
+from dask_dml._utils.objects import list_few, shorten_text
 from dask_dml._utils.paths import without_secrets
 from dask_dml._utils.storage_requests import open_filesystem, with_enough_connections
 from dask_dml.errors import IngestError
@@ -102,10 +102,9 @@ def list_files(
         files += files_at_url
         if skipped:
             warn_of_data(
-                f"{location.url}: some files are not read: {shorten_list(sorted(skipped))}. The "
-                "names of tables end in .csv, .tsv or .parquet and do not begin with an "
-                "underscore, and links to folders are not followed: rename or move these files, or "
-                "select the others with a pattern such as *.csv"
+                f"{shorten_text(location.url)}: some files are not read: "
+                f"{list_few(sorted(skipped))}. The names of tables end in .csv, .tsv or .parquet "
+                "and do not begin with _; linked folders are skipped. Rename these, or select *.csv"
             )
     if not files:
         raise IngestError("source is an empty list of files")

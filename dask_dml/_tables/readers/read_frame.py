@@ -29,7 +29,7 @@ from dask_dml._partitions.values.parse_text import (
     NumberFormat,
     TextSummary,
 )
-from dask_dml._partitions.values.parse_warnings import warn_of_data
+from dask_dml._partitions.values.parse_warnings import summarize_columns, warn_of_data
 from dask_dml._tables.readers import csv as csv_files
 from dask_dml._tables.readers import parquet
 from dask_dml._tables.readers.file_schema import (
@@ -52,7 +52,15 @@ from dask_dml._tables.readers.listing import (
 )
 from dask_dml._tables.readers.plan import MERGED_BYTES, plan_partitions
 from dask_dml._utils.batches import group_neighbors
-from dask_dml._utils.objects import group_by, shorten_list, without_keys, without_none
+from dask_dml._utils.objects import (
+    group_by,
+    list_few,
+    shorten_list,
+    shorten_reprs,
+    shorten_text,
+    without_keys,
+    without_none,
+)
 from dask_dml._utils.storage_requests import open_filesystem
 from dask_dml.errors import IngestError, StoreExistsError
 
@@ -280,11 +288,11 @@ def _unite_columns(files: Sequence[File], stored: Sequence[list[str]]) -> list[s
             lacking = [
                 file for file, names in zip(files, by_file, strict=True) if name not in names
             ]
-            gaps.append(f"{name!r} in {describe_files(lacking)}")
+            gaps.append(f"{name!r} in {shorten_text(describe_files(lacking), 50)}")
     if gaps:
         warn_of_data(
             f"some files lack columns that others have, so these values are missing: "
-            f"{shorten_list(gaps)}. If the files are not one table, read them separately"
+            f"{shorten_list(gaps, 2)}. If the files are not one table, read them separately"
         )
     return list(n_files)
 
@@ -372,7 +380,7 @@ def _warn_of_guessed_decimals(types: Mapping[str, ColumnType], sep: str) -> None
     ]
     if guessed:
         warn_of_data(
-            f"the files that the filter selects leave the decimal mark of {shorten_list(guessed)} "
+            f"the files that the filter selects leave the decimal mark of {list_few(guessed)} "
             "open, so 1,234 is read as 1234, and 1.234 as a fraction: pass decimal='.' if that is "
             "right, and otherwise decimal=','"
         )
@@ -551,11 +559,11 @@ def _choose_csv_types(
     are_commas_separators = all(head.sep == "," for head in scan.heads)
     types, doubts = choose_types(summaries, options, are_commas_separators)
     if doubts and options.warns:
-        reasons = "\n".join(f"- {name!r}: {reason}" for name, reason in doubts.items())
-        warn_of_data(
-            f"{describe_files(files)}: some columns stay text. Where that is right, "
-            f"read_frame(..., dtype={{{next(iter(doubts))!r}: str}}) does not warn.\n{reasons}"
+        title = (
+            f"{shorten_text(describe_files(files))}: some columns stay text. Where that is right, "
+            f"pass dtype={{{shorten_reprs(list(doubts)[:1])}: str}}."
         )
+        warn_of_data(summarize_columns(doubts, title))
     return given_types | types
 
 

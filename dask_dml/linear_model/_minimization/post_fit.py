@@ -22,6 +22,7 @@ from dask_dml._partitions.values.names import select_names
 from dask_dml._solvers.gap import certify_newton_step, nearly_collinear, null_directions
 from dask_dml._solvers.linear_sums.block_sums import Statistics
 from dask_dml._solvers.protocol import Evaluation, EvaluationSpec, Goal, OptimizerState
+from dask_dml._utils.objects import list_few
 from dask_dml._utils.typing import Array
 from dask_dml.linear_model._minimization.builders import build_goal
 from dask_dml.linear_model._minimization.minimize import Solution
@@ -205,7 +206,7 @@ def bound_rounding(solution: Solution, names: Sequence[str]) -> tuple[OptimizerS
 
     collinear = _name_collinear_columns(solution, names) if np.isnan(state.gap) else []
     if collinear:
-        return state, f"columns {', '.join(collinear)} are nearly collinear: drop one of them"
+        return state, f"columns {list_few(collinear)} are nearly collinear: drop one of them"
     if solution.evaluation is None and not problem.has_affordable_hessian:
         return state, (
             f"a better bound needs a Hessian, and {problem.n_coordinates:,} coefficients are too "

@@ -10,7 +10,9 @@ import pandas as pd
 import pytest
 from sklearn.pipeline import make_pipeline
 
-from dask_dml._utils.call_site import warn_at_call_site
+import dask_dml as dml
+from dask_dml._utils.call_site import relay_warning, warn_at_call_site
+from dask_dml.errors import DataWarning
 from dask_dml.linear_model import LogisticRegression
 from dask_dml.model_selection import GridSearchCV
 from dask_dml.preprocessing import TableVectorizer
@@ -73,7 +75,7 @@ def test_a_search_warns_of_each_column_once(table, heard):
     y = np.random.default_rng(1).integers(0, 2, len(table))
     GridSearchCV(model, {"logisticregression__C": [0.1, 1.0]}, cv=3).fit(table, y)
     messages = "\n".join(heard())
-    assert messages.count("column 'amount'") == messages.count("column 'day'") == 1
+    assert messages.count("'amount'") == messages.count("'day'") == 1
 
 
 def test_a_warning_in_a_loop_is_shown_once_and_obeys_filters_by_module():
@@ -82,3 +84,31 @@ def test_a_warning_in_a_loop_is_shown_once_and_obeys_filters_by_module():
         for _ in range(2):
             warn_at_call_site("again", UserWarning)
     assert [warning.filename for warning in caught] == [__file__]
+
+
+@pytest.mark.parametrize("prefix", ["c", "long_name_" * 20])
+def test_warnings_of_wide_tables_have_three_lines_with_a_count_and_a_remedy(prefix, tmp_path):
+    numbers = pd.DataFrame(np.random.default_rng(0).normal(size=(100, 20))).add_prefix(prefix)
+    dirty = numbers.astype(str)
+    dirty.iloc[0] = "unknown" * 30
+    dirty.to_csv(tmp_path / "dirty.csv", index=False)
+    vectorizer = TableVectorizer().fit(numbers)
+    with pytest.warns(DataWarning) as caught:  # noqa: PT031
+        TableVectorizer().fit((0 * numbers).assign(x=range(100), y=numbers.iloc[:, 0]))
+        vectorizer.transform(dirty)
+        dml.read_frame(tmp_path / "dirty.csv")
+    for warning, remedy in zip(caught, ["encodings=", "give numbers", "dtype="], strict=True):
+        message = str(warning.message)
+        assert len(message) <= 300
+        assert message.count("\n") < 3
+        assert message.endswith(" more")
+        assert remedy in message
+
+
+def test_a_long_warning_keeps_its_remedy_and_that_of_another_library_stays_whole():
+    message = f"the store {'x' * 1_000} is old: write it again"
+    with pytest.warns(UserWarning, match="^the store x.*is old: write it again$") as caught:
+        warn_at_call_site(message, UserWarning)
+    assert len(str(caught[0].message)) == 300
+    with pytest.warns(UserWarning, match=message):
+        relay_warning(message, UserWarning)
