@@ -12,6 +12,7 @@ from sklearn.base import BaseEstimator, is_classifier, is_clusterer
 from dask_dml._inputs.coordinates import check_coordinates
 from dask_dml._inputs.raw_input import match_dataset
 from dask_dml._inputs.rows import Rows, open_rows, open_with_target
+from dask_dml._monitoring.stages import with_progress
 from dask_dml._partitions.collections.conversion import compute_known_columns
 from dask_dml._runtime.runtime import default_runtime, get_runtime
 from dask_dml._runtime.supervision import supervised
@@ -28,6 +29,7 @@ from dask_dml.metrics._summary import compute_metrics, finish_metrics, sum_metri
 
 
 @supervised
+@with_progress("predicting the test set")
 def evaluate(
     model: BaseEstimator,
     X: Any,
