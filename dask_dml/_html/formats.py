@@ -45,6 +45,11 @@ def format_date(days: float) -> str:
     return (_EPOCH + timedelta(days=days)).date().isoformat()
 
 
+def format_minute(days: float) -> str:
+    """Like `format_date`, with the hour and the minute."""
+    return (_EPOCH + timedelta(seconds=round(86_400 * days))).isoformat(" ")[:16]
+
+
 def format_clock(time_s: float) -> str:
     """Return a Unix time in UTC, since the scheduler need not be in the reader's time zone."""
     return f"{_EPOCH + timedelta(seconds=time_s):%d %b, %H:%M:%S} UTC"

@@ -579,7 +579,7 @@ def _from_table(table: pd.DataFrame, like: Any, names: Sequence[Any]) -> Any:
         return table.iloc[:, 0]
     if isinstance(like, CategoricalBlock):
         n_numbers = like.numbers.shape[1]
-        numbers = table.iloc[:, :n_numbers].to_numpy(like.dtype)
+        numbers = np.ascontiguousarray(table.iloc[:, :n_numbers].to_numpy(like.dtype))
         categoricals = [table[name].cat for name in table.columns[n_numbers:]]
         codes = np.stack([column.codes for column in categoricals], axis=1).astype(np.int32)
         sizes = tuple(len(column.categories) for column in categoricals)

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 from numpy.typing import NDArray
-from scipy.sparse import csr_array, eye_array
+from scipy.sparse import csr_array
 from sklearn.base import BaseEstimator
 from sklearn.metrics import check_scoring
 from sklearn.utils import Bunch, check_random_state
@@ -23,7 +23,7 @@ from dask_dml._inputs.rows import Rows
 from dask_dml._monitoring.stages import report_stage, with_progress
 from dask_dml._numerics.matrix.operations import as_csr, as_dense
 from dask_dml._runtime.supervision import supervised
-from dask_dml._utils.objects import index_by_value, shorten_reprs
+from dask_dml._utils.objects import shorten_reprs
 from dask_dml._utils.typing import Array
 from dask_dml.errors import IncompatibleError
 from dask_dml.inspection._evaluation_pass import (
@@ -32,13 +32,18 @@ from dask_dml.inspection._evaluation_pass import (
     name_block,
     sample_test_set,
 )
+from dask_dml.inspection._feature_sources import trace_features
 from dask_dml.metrics._evaluate import open_test_set
 from dask_dml.metrics._labels import Label
 from dask_dml.metrics._nested_models import copy_for_blocks
 
 BASE_VALUE = "base_value"
-# A feature's name may continue that of its column after one of these, as in "country=NL".
-_SEPARATORS = "=:._ "
+_LINEAR_MODULES = (
+    "dask_dml.linear_model",
+    "dask_dml.privacy",
+    "sklearn.linear_model",
+    "sklearn.svm._classes",
+)
 
 
 @supervised
@@ -123,13 +128,22 @@ def _open(model: BaseEstimator, X: object) -> Rows:
     return rows
 
 
+def _is_linear(model: BaseEstimator, n_classes: int) -> bool:
+    """Whether each raw prediction is ``X @ coef + intercept``. Others have such attributes too."""
+    is_known = any(cls.__module__.startswith(_LINEAR_MODULES) for cls in type(model).__mro__)
+    is_one_vs_one = hasattr(model, "decision_function_shape") and n_classes > 2
+    if not (is_known and hasattr(model, "coef_")) or is_one_vs_one:
+        return False
+    return n_classes > 2 or np.shape(model.coef_)[:-1] in ((), (1,))
+
+
 @dataclass(frozen=True)
 class Explainer:
     """Computes the contributions of raw columns. Those of a linear model are not centered yet."""
 
     steps: FittedSteps
     columns: Sequence[Any]
-    shares: csr_array  # of each feature of the last step, by column
+    shares: csr_array  # see `trace_features`
     output: int  # the index of the explained class among the raw predictions
     is_reversed: bool  # whether the first of two classes is explained
 
@@ -140,11 +154,7 @@ class Explainer:
         """Trace the features back to ``columns``; raise as `shap_values` does."""
         last = steps.last
         labels = [] if steps.outputs.classes is None else steps.outputs.classes.tolist()
-        n_outputs = len(labels) if len(labels) > 2 else 1
-        is_linear = hasattr(last, "intercept_") and hasattr(last, "coef_")
-        if not (
-            hasattr(last, "shap_values") or (is_linear and np.size(last.intercept_) <= n_outputs)
-        ):
+        if not (hasattr(last, "shap_values") or _is_linear(last, n_classes=len(labels))):
             raise IncompatibleError(
                 "shap_values explains this package's trees and linear models of one target, found "
                 f"{type(last).__name__}: use permutation_importance, or the shap package"
@@ -157,7 +167,7 @@ class Explainer:
         return cls(
             steps=steps,
             columns=columns,
-            shares=_trace_features(steps, columns),
+            shares=trace_features([*steps.transformers, last], list(map(str, columns))),
             output=labels.index(target_class) if len(labels) > 2 else 0,
             is_reversed=len(labels) == 2 and target_class == labels[0],
         )
@@ -202,76 +212,11 @@ class Explainer:
             by_feature = np.atleast_3d(last.shap_values(encoded))[:, :, self.output]
             values = by_feature @ self.shares
             base_value = np.ravel(last.expected_value_)[self.output]
+        values[:, -1] += base_value
         if self.is_reversed:
             values = -values
-            base_value = (getattr(last, "_link", "") == "vote") - base_value
-        return np.column_stack([values, np.full(len(values), base_value)])
-
-
-def _trace_features(steps: FittedSteps, columns: Sequence[Any]) -> csr_array:
-    """Return the share that each raw column has in each feature of the last step."""
-    names = list(map(str, columns))
-    shares = eye_array(len(names), format="csr")
-    for step in steps.transformers:
-        features, sources = _list_sources(step, names)
-        shares = _divide_equally(sources, names) @ shares
-        names = features
-    last = steps.last
-    if hasattr(last, "feature_names_in_"):  # A model of a store encodes raw columns itself.
-        sources = _infer_sources(last, list(map(str, last.feature_names_in_)), names)
-        shares = _divide_equally(sources, names) @ shares
-    return shares
-
-
-def _list_sources(step: BaseEstimator, inputs: list[str]) -> tuple[list[str], list[Sequence[str]]]:
-    """Return the names of a transformer's features, and for each the inputs that it is made of."""
-    try:
-        is_named = hasattr(step, "feature_names_in_")
-        features = list(map(str, step.get_feature_names_out(None if is_named else inputs)))
-    except AttributeError:
-        raise IncompatibleError(
-            f"{type(step).__name__} cannot name its features, so shap_values cannot trace them to "
-            "columns: give it get_feature_names_out, as feature_names_out='one-to-one' does"
-        ) from None
-    if (sources := getattr(getattr(step, "_encoder", None), "sources", None)) is not None:
-        return features, sources
-    if hasattr(step, "powers_"):
-        return features, [np.compress(powers, inputs).tolist() for powers in step.powers_]
-    return features, _infer_sources(step, features, inputs)
-
-
-def _infer_sources(
-    step: BaseEstimator, features: Sequence[str], inputs: Sequence[str]
-) -> list[Sequence[str]]:
-    """Match features such as "country=NL" or "encoder__country_NL" with the longest input name."""
-    known = set(inputs)
-    sources: list[Sequence[str]] = []
-    for feature in features:
-        matches = filter(known.__contains__, _iter_prefixes(feature))
-        source = inputs[0] if len(inputs) == 1 else next(matches, None)
-        if source is None:
-            raise IncompatibleError(
-                f"the feature {feature!r} of {type(step).__name__} belongs to no single column, so "
-                "shap_values cannot trace it: use permutation_importance, or explain the steps "
-                "after this one"
-            )
-        sources.append([source])
-    return sources
-
-
-def _iter_prefixes(feature: str) -> Iterator[str]:
-    for name in (feature, feature.partition("__")[2], feature.rpartition("__")[2]):
-        plain = name.removeprefix("missingindicator_")
-        yield plain
-        yield from (plain[:i] for i in reversed(range(len(plain))) if plain[i] in _SEPARATORS)
-
-
-def _divide_equally(sources: Sequence[Sequence[str]], inputs: Sequence[str]) -> csr_array:
-    index_of = index_by_value(inputs)
-    lengths = np.array(list(map(len, sources)), np.intp)
-    indices = [index_of[name] for names in sources for name in names]
-    shares = 1.0 / lengths.repeat(lengths)
-    return csr_array((shares, indices, np.append(0, lengths.cumsum())), (len(sources), len(inputs)))
+            values[:, -1] += getattr(last, "_link", "") == "vote"  # Fractions add up to 1.
+        return np.asarray(values)
 
 
 # -- permutation importance ---------------------------------------------------------------------

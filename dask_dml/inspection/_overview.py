@@ -4,25 +4,31 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
 import pandas as pd
 from numpy.typing import NDArray
 
-from dask_dml._html.formats import format_date, format_number, format_percent
+from dask_dml._html.formats import format_date, format_minute, format_number, format_percent
 from dask_dml._numerics.matrix.statistics import ColumnStatistics
+from dask_dml._partitions.values.dtypes import read_floats
 from dask_dml._utils.objects import shorten_reprs
 from dask_dml._utils.typing import Array
 from dask_dml.inspection._raw_columns import RawColumn
 
 _N_BARS = 16
+_MAX_EXACT = 2.0**53  # Floats cannot tell larger integers apart.
+_MAX_DRAWN = 1e300  # The width of a larger range could overflow.
 _N_COMMONEST = 3
 _LABEL_LENGTH = 24
 # Values that never repeat suggest an id only if there are this many.
 _MIN_ID_ROWS = 100
-# The target is averaged over groups of at least this many rows, and smaller classes are ignored.
+# The target is averaged over groups of at least this many rows.
 _MIN_GROUP_ROWS = 10
+# Columns are to explain a few of the most frequent classes.
+_MIN_CLASS_ROWS = 5
 _MAX_CLASSES = 10
 # A column gets a hint if it explains this fraction of the target. See the benchmark "leaks".
 _MIN_LEAK_STRENGTH = 0.75
@@ -46,11 +52,7 @@ class TargetLabel(NamedTuple):
     name: str
     measure: str  # what its means are, such as "rate of late = 1"
     average: float
-    is_rate: bool
-
-    def format(self, mean: float) -> str:
-        """Return the text for a mean of the target."""
-        return format_percent(mean, 2) if self.is_rate else format_number(mean, 3)
+    show: Callable[[float], str]  # formats a mean
 
 
 @dataclass(frozen=True)
@@ -65,16 +67,17 @@ class Target:
     weight: Array
 
     @classmethod
-    def of(cls, name: str, sample: pd.Series[Any], is_category: bool) -> Target | None:
+    def of(cls, name: str, sample: pd.Series[Any], family: str) -> Target | None:
         """Describe a target by its sampled values, or return None if there are none."""
-        if not is_category:
+        if family != "category":
             sample = sample.astype(float).where(np.isfinite(sample))
         counts = sample.value_counts()
         if counts.empty:
             return None
-        if is_category or len(counts) <= 2:
+        if family == "category" or (family == "number" and len(counts) <= 2):
             return cls._of_classes(name, sample, counts)
-        label = TargetLabel(name, f"mean of {name}", sample.mean(), is_rate=False)
+        show = format_date if family == "time" else partial(format_number, n_digits=3)
+        label = TargetLabel(name, f"mean of {name}", sample.mean(), show)
         ranks = np.asarray(sample.rank(pct=True).fillna(0.0), np.float64)
         return cls(label, sample.to_numpy(), ranks[:, None], np.asarray(sample.notna(), np.float64))
 
@@ -83,11 +86,13 @@ class Target:
         """Show the rate of the greater of two classes, or else of the most frequent one."""
         shown = counts.index.max() if len(counts) == 2 else counts.index[0]
         values = (labels == shown).astype(float).where(labels.notna())
-        label = TargetLabel(name, f"rate of {name} = {_shorten(shown)}", values.mean(), True)
-        frequent = counts[counts >= _MIN_GROUP_ROWS].iloc[:_MAX_CLASSES]
-        codes = frequent.index.get_indexer(pd.Index(labels))
-        is_in_class = codes[:, None] == np.arange(len(frequent))
-        weight = is_in_class @ (1.0 / frequent.to_numpy())
+        show = partial(format_percent, n_digits=2)
+        label = TargetLabel(name, f"rate of {name} = {_shorten(shown)}", values.mean(), show)
+        n_shown = min((counts >= _MIN_CLASS_ROWS).sum(), _MAX_CLASSES)
+        codes = counts.index.get_indexer(pd.Index(labels))
+        is_in_class = codes[:, None] == np.arange(n_shown)
+        # The code of a missing label is -1. The classes that are too small to learn count less.
+        weight = np.append(1.0 / np.maximum(counts.to_numpy(), _MIN_GROUP_ROWS), 0.0)[codes]
         return cls(label, values.to_numpy(), is_in_class.astype(float), weight)
 
     def average_by(self, groups: NDArray[np.intp], n_groups: int) -> list[float | None]:
@@ -158,8 +163,9 @@ def describe_column(column: ColumnData, target: Target | None) -> ColumnOverview
         return overview
     counts = _count_values(column)
     is_constant = column.raw.family == "number" and _has_one_number(column.statistics)
+    is_rounded = max(column.statistics.maximum, -column.statistics.minimum) > _MAX_EXACT
     overview.n_distinct = max(len(counts), is_constant)
-    overview.is_lower_bound = counts.sum() < n_present and not is_constant
+    overview.is_lower_bound = is_rounded or (counts.sum() < n_present and not is_constant)
     overview.is_id = column.raw.kind == "id" or _resembles_id(column, counts)
 
     has_few_numbers = column.raw.family == "number" and 0 < len(counts) <= _N_COMMONEST
@@ -180,6 +186,9 @@ def _count_values(column: ColumnData) -> pd.Series[int]:
     """Count each value in the whole table if the pass has done so, and else in the sample."""
     if column.raw.family == "category":
         return column.raw.counts
+    if column.raw.counts.sum() == column.statistics.count:  # They are counted by their names.
+        numbers = read_floats(column.raw.counts.index.tolist(), column.raw.form)
+        return column.raw.counts.groupby(numbers).sum()
     values = column.raw.sampled_days if column.raw.kind == "time" else column.sample
     return pd.Series(values).value_counts()
 
@@ -198,7 +207,9 @@ def _resembles_id(column: ColumnData, counts: pd.Series[int]) -> bool:
 
 
 def _shorten(value: object) -> str:
-    text = f"{value:.10g}" if isinstance(value, float) else " ".join(str(value).split())
+    text = (
+        f"{value:.10g}" if isinstance(value, float) else " ".join(str(value).split()) or repr(value)
+    )
     return text if len(text) <= _LABEL_LENGTH else f"{text[: _LABEL_LENGTH - 1]}…"
 
 
@@ -210,7 +221,9 @@ def _list_commonest(
     overview.labels = list(map(_shorten, values))
     overview.fractions = fractions.tolist()
     pairs = zip(overview.labels, overview.fractions, strict=True)
-    overview.summary = ", ".join(f"{label} ({fraction:.0%})" for label, fraction in pairs)
+    overview.summary = ", ".join(
+        f"{label} ({format_percent(fraction, 2)})" for label, fraction in pairs
+    )
     return values.get_indexer(pd.Index(sample))
 
 
@@ -218,7 +231,8 @@ def _draw_histogram(overview: ColumnOverview, column: ColumnData) -> NDArray[np.
     """Give a row a histogram, whose outer bars include the tails. Return each sampled row's bar."""
     show: Callable[[float], str]
     if column.raw.kind == "time":
-        show = format_date
+        is_short = column.raw.days.maximum - column.raw.days.minimum < 2.0
+        show = format_minute if is_short else format_date
         values = column.raw.sampled_days
         overview.summary = f"{show(column.raw.days.minimum)} to {show(column.raw.days.maximum)}"
     else:
@@ -229,6 +243,7 @@ def _draw_histogram(overview: ColumnOverview, column: ColumnData) -> NDArray[np.
         overview.summary = _summarize_numbers(column.statistics)
     if not len(values):
         return np.full(len(column.sample), -1)
+    values = np.clip(values, -_MAX_DRAWN, _MAX_DRAWN)
     edges = np.linspace(values.min(), values.max(), _N_BARS + 1)
     if np.all(values % 1 == 0):  # Bars of unequal numbers of whole values would look like a comb.
         step = np.ceil((values.max() - values.min() + 1) / _N_BARS)

@@ -16,6 +16,7 @@ import scipy.sparse
 from numpy.typing import ArrayLike, NDArray
 
 from dask_dml._engine.query import Block
+from dask_dml._html.formats import format_count
 from dask_dml._html.rendering import render
 from dask_dml._inputs.rows import Rows, open_rows
 from dask_dml._monitoring.stages import with_progress
@@ -131,7 +132,8 @@ class Profile(Printed):
     -----
     ``explains`` is a leave-one-out R2 on a sample of 4,096 to 65,536 rows: each row is predicted by
     the other rows of its category or its small range of values. A numeric target counts by its
-    ranks, and the ten most frequent classes count equally. A column gets a hint from 0.75.
+    ranks. Classes count equally, and the ten most frequent are predicted.
+    A column gets a hint from 0.75.
 
     ``outliers`` lists a difference if its effect size is at least 0.2 ("small" in Cohen 1988) and
     it is significant at the 1 % level after Bonferroni correction. For a mean, the effect size is
@@ -252,8 +254,9 @@ class Profile(Printed):
     def _title(self) -> str:
         n_columns = len(self._rows) if len(self._rows) < _MAX_DESCRIBED else len(self.columns)
         return (
-            f"{self.source}: {self.n_rows:,} rows x {n_columns:,} columns "
-            f"in {len(self.features.blocks):,} row blocks"
+            f"{self.source}: {format_count(self.n_rows, 'row')} x "
+            f"{format_count(n_columns, 'column')} in "
+            f"{format_count(len(self.features.blocks), 'row block')}"
         )
 
     def _parts(self) -> list[str | pd.DataFrame]:
@@ -395,7 +398,7 @@ def _profile_table(source: str, rows: Rows, target: str | None) -> Profile:
     sampled_target = None
     for column in shown:
         if target is not None and column.name == str(target):
-            sampled_target = Target.of(column.name, column.sample, column.raw.family == "category")
+            sampled_target = Target.of(column.name, column.sample, column.raw.family)
     return Profile(
         source, features, raw_columns=contents.columns, shown_columns=shown, target=sampled_target
     )
@@ -424,7 +427,9 @@ def _profile_dataset(dataset: BaseDataset) -> Profile:
         response,
         counts,
         shown_columns=_list_columns(features, dataset._raw_columns),
-        target=Target.of(name, pd.Series(sampled_y), is_category=sampled_y.dtype.kind not in "iuf"),
+        target=Target.of(
+            name, pd.Series(sampled_y), "number" if sampled_y.dtype.kind in "iuf" else "category"
+        ),
     )
 
 

@@ -94,7 +94,7 @@ def _sum_regression(rows: ScoredSamples, metrics: dict[str, Metric]) -> Totals:
             sums[key] = metrics[key].summarize(rows)
         except ValueError:  # The values are outside the metric's domain, such as a deviance's.
             # The summary keeps its form, which in a study must be the same at all sites.
-            ones = np.ones(rows.y[:1].shape)
+            ones = np.ones(1)
             sums[key] = metrics[key].summarize(ScoredSamples(ones, ones))
             n_undefined[key] = 1
     if "mape" in metrics:

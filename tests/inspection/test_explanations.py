@@ -7,12 +7,16 @@ import dask.dataframe as dd
 import numpy as np
 import pandas as pd
 import pytest
+import sklearn.compose
 import sklearn.inspection
 import sklearn.linear_model
 from sklearn.compose import make_column_transformer
+from sklearn.cross_decomposition import PLSRegression
+from sklearn.feature_extraction.text import CountVectorizer
 from sklearn.naive_bayes import GaussianNB
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import OneHotEncoder, PolynomialFeatures
+from sklearn.svm import SVC
 
 import dask_dml as dml
 from dask_dml.decomposition import PCA
@@ -104,16 +108,16 @@ def test_lazy_tables_stores_and_saved_models_give_the_same(model, tmp_path):
 
 @pytest.mark.parametrize("last", [LogisticRegression(), HistGradientBoostingClassifier(max_iter=3)])
 def test_a_model_of_a_store_is_explained_by_its_raw_columns(last, tmp_path):
-    table = X[["shop", "km"]].assign(late=LATE)
+    table = X[["shop", "km", "shop.size"]].assign(late=LATE)
     store = dml.ingest(table, tmp_path / "rows.zarr", target="late", categorical=["shop"])
     last.fit(store)
     values = shap_values(last, table)
-    assert set(values) == {"shop", "km", "base_value"}
+    assert set(values) == {"shop", "km", "shop.size", "base_value"}
     np.testing.assert_allclose(values.sum(axis=1), last.decision_function(table), atol=1e-5)
     np.testing.assert_allclose(shap_values(last, store).compute()[list(values)], values, atol=1e-5)
     importance = permutation_importance(last, store)
-    assert set(importance.columns) == {"shop", "km"}
-    assert importance.importances_mean.min() > 0.0
+    assert set(importance.columns) == {"shop", "km", "shop.size"}
+    assert np.sort(importance.importances_mean)[1] > 0.0
 
 
 def test_arrays_have_default_names():
@@ -170,3 +174,30 @@ def test_permutation_importance_reads_a_large_table_once_and_scores_a_sample(mod
     frame = dd.from_map(read, [0, 200, 400], meta=X.assign(late=LATE)[:0])
     permutation_importance(model, frame, "late", scoring=score, n_repeats=1, max_samples=100)
     assert (sorted(reads), lengths) == ([0, 200, 400], {100})
+
+
+@pytest.mark.parametrize("compose", [sklearn.compose, dml.compose])
+def test_features_of_a_column_transformer_go_to_their_own_columns(compose):
+    rows = X.assign(shop_web=X["shop.size"], review=X["shop"] + " km")
+    steps = compose.make_column_transformer(
+        (OneHotEncoder(), ["shop"]),
+        (PolynomialFeatures(interaction_only=True), ["shop.size", "constant"]),
+        (CountVectorizer(), "review"),
+    )
+    model = make_pipeline(steps, Ridge(fit_intercept=False)).fit(rows, AMOUNT)
+    values = shap_values(model, rows)
+    np.testing.assert_allclose(values.sum(axis=1), model.predict(rows), atol=1e-5)
+    assert list(values.columns[~values.any()]) == ["km", "ordered", "shop_web"]
+
+
+@pytest.mark.parametrize(
+    ("model", "y"),
+    [
+        (PLSRegression(1), AMOUNT),
+        (SVC(kernel="linear", C=1e-4), GRADE),
+        (sklearn.linear_model.Ridge(fit_intercept=False), NUMBERS),
+    ],
+)
+def test_models_that_only_look_linear_are_refused(model, y):
+    with pytest.raises(IncompatibleError, match="linear models of one target"):
+        shap_values(model.fit(NUMBERS, y), NUMBERS)

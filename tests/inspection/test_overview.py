@@ -122,3 +122,16 @@ def test_a_wrong_target_and_single_rows_of_parties_are_refused(tmp_path):
         dml.profile(dataset, target="fee")
     with pytest.warns(dml.errors.DataWarning, match="counts in bins"):
         assert "explains" not in dml.profile(dataset).overview
+
+
+def test_a_rare_class_can_leak_and_a_few_of_many_classes_are_no_leak():
+    rows = np.arange(3_000)
+    rare = pd.DataFrame({"y": rows < 8, "copy": rows < 8})
+    assert "'copy'" in dml.profile(rare, target="y").hints[0]
+    many = pd.DataFrame({"y": [f"class {row % 30}" for row in rows], "third": rows % 10})
+    assert dml.profile(many, target="y").hints == []
+
+
+def test_long_integers_are_not_taken_for_constants():
+    result = dml.profile(pd.DataFrame({"phone": 2**60 + np.arange(400) % 5}))
+    assert not any("Constant" in hint for hint in result.hints)

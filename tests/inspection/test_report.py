@@ -371,3 +371,9 @@ def test_the_target_is_no_group_even_if_a_step_has_seen_it(table, report):
     encode = make_column_transformer((OneHotEncoder(), ["country"]))
     model = make_pipeline(encode, LogisticRegression(C=np.inf)).fit(table, table["late"])
     assert report(model, table, table["late"])["results"]["groups"]["columns"] == ["country"]
+
+
+def test_several_targets_have_metrics(table, report):
+    X = table[["late"]]
+    y = table[["km", "noise"]].to_numpy()
+    assert "always the medians" in report(LinearRegression().fit(X, y), X, y)["results"]["summary"]
