@@ -30,7 +30,7 @@ help:
 	@echo "make test-newest, test-lowest, test-upstream  run them with other versions of the libraries"
 	@echo "make test-platforms  fit models on Windows, ARM and an old x86 CPU, under wine and qemu"
 	@echo "make test-sanitizers  run the kernels under AddressSanitizer and UBSan"
-	@echo "make test-deployments  run jobs on Slurm, dask-gateway, SSH and an emulated EC2, on this machine"
+	@echo "make test-deployments  run jobs on Slurm, dask-gateway, SSH, Kubernetes and an emulated EC2, on this machine"
 	@echo "make lint      check Python and C++     make format    let ruff and clang-format rewrite"
 	@echo "make docs      build docs/_build/html   make bench     measure, beside other programs"
 	@echo "make dist      build and try the files of a release, in dist"
@@ -137,11 +137,13 @@ $(LOWEST)/.stamp: pyproject.toml | $(VENV)/.stamp-dev
 	$(BIN)/uv pip install -q -p $(LOWEST)/bin/python -c $(LOWEST)/pins.txt --editable '.[test]'
 	@touch $@
 
-# Slurm and sshd come from Debian 12, and run from this folder.
+# Slurm, sshd and containerd come from Debian 12, and Kubernetes from conda-forge. All run from this folder.
 $(DEPLOYMENTS)/.stamp: pyproject.toml tests/deployments/unpack_programs.sh | $(VENV)/.stamp-dev
 	$(BIN)/uv venv -q --clear -p $(BIN)/python $(DEPLOYMENTS)
 	$(BIN)/uv pip install -q -p $(DEPLOYMENTS)/bin/python --compile-bytecode --group deployments --editable '.[gateway,test]'
 	tests/deployments/unpack_programs.sh $(DEPLOYMENTS)/debian
+	! command -v micromamba >/dev/null || micromamba create -q -y -p "$(CURDIR)/$(DEPLOYMENTS)/kubernetes" \
+	  -c conda-forge etcd kubernetes-client kubernetes-server
 	@touch $@
 
 # $(call run-tests,ENVIRONMENT,MARKS,OPTIONS). The tests of a file share one cluster, and files start in
@@ -249,7 +251,9 @@ test-arm: probe-here
 # These tests mostly wait for time limits, so four run at a time. They print what they have measured.
 # Those on EC2 and SSH need root, for their network namespaces.
 test-deployments: kernels $(DEPLOYMENTS)/.stamp
-	$(call PYTEST,$(DEPLOYMENTS)) -n 4 --dist worksteal -raP tests/deployments
+	$(call PYTEST,$(DEPLOYMENTS)) -n 4 --dist worksteal -raP tests/deployments \
+	  --ignore tests/deployments/test_kubernetes.py
+	$(DEPLOYMENTS)/bin/python tests/support/sandbox.py -m pytest -m "" -raP tests/deployments/test_kubernetes.py
 
 # The same run as test-newest: on the newest Python, measuring coverage costs almost no time.
 coverage: kernels $(NEWEST)/.stamp

@@ -426,6 +426,11 @@ def runs_its_workers(client: Client) -> bool:
     return is_local or isinstance(cluster, LocalCluster)
 
 
+def get_scheduler_id(client: Client) -> str:
+    """Return the ID of the scheduler that a client has last connected to, or "" if it is closed."""
+    return str(client._scheduler_identity.get("id", ""))
+
+
 def address_of(client: Client) -> str:
     """Return the address of a client's scheduler, or a phrase for messages if it is closed."""
     return str(client.scheduler.address if client.scheduler else "a client that is closed")

@@ -672,7 +672,8 @@ class ClusterRound(Generic[A]):
             problem = f"blocks {list_blocks(blocks)} of {n_blocks} failed with {problem}"
         if isinstance(error, CancelledError):
             problem += (
-                ". The cluster was restarted, the client was closed, or the data is gone: "
+                ". If the scheduler was lost or restarted, repeat the call, which resumes from its "
+                "checkpoint. Otherwise the client was closed, or the data is gone: "
                 "scattered data cannot be recomputed when its worker leaves. Persist it from its "
                 "source, or replicate it with Runtime(faults=FaultPolicy(replicas=2))"
             )

@@ -27,6 +27,7 @@ from dask_dml._compat.distributed import (
     client_of,
     in_loop,
     is_connected,
+    is_reconnecting,
     using_client,
 )
 from dask_dml._compat.stdlib import wait as wait_for_threads
@@ -128,6 +129,11 @@ def require_synchronous(client: Client) -> None:
 
 def require_connection(client: Client) -> None:
     """Raise an error if the client is disconnected, since Dask would otherwise wait forever."""
+    if is_reconnecting(client):
+        raise ConnectionError(
+            f"the scheduler at {address_of(client)} is lost, or the link to it is down. Repeat the "
+            "call on a running cluster: it resumes from its checkpoint, if it has one"
+        )
     if not is_connected(client):
         raise ConnectionError(f"Client is {client.status}, and has no connection to a scheduler")
 

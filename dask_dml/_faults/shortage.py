@@ -53,7 +53,8 @@ def detect_shortage(
         reason = f"the cluster at {scheduler} has no workers"
         if any(worker["status"] == SET_ASIDE for worker in workers.values()):
             reason += f" with Python {PYTHON}"
-        return Shortage("workers-awaited", reason, "start some (cluster.scale(2))")
+        advice = "start some (cluster.scale(2)), or see why they do not (kubectl describe, squeue)"
+        return Shortage("workers-awaited", reason, advice)
     for worker in usable:
         # A paused worker may resume when a running task finishes and frees its memory.
         if count_running_tasks(worker) or worker.get("status") != "paused":

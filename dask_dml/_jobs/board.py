@@ -58,7 +58,7 @@ from dask_dml._jobs.messages import (
 )
 from dask_dml._jobs.replicas import apply_changes, drop_copy
 from dask_dml._monitoring.dashboard import DashboardPlugin
-from dask_dml._utils.job_statuses import CANCELLED, ENDED, QUEUED, RUNNING
+from dask_dml._utils.job_statuses import CANCELLED, ENDED, LOST, QUEUED, RUNNING
 from dask_dml._utils.version import __version__
 from dask_dml.errors import ClusterError, FitError, NoWorkersError, StoreError, WorkerPackageError
 
@@ -235,11 +235,16 @@ class JobBoard(SchedulerPlugin):
     # -- hooks of the scheduler -------------------------------------------------------------
 
     async def before_close(self) -> None:
-        """Stop supervising when the scheduler closes."""
+        """Stop supervising when the scheduler closes, and record that its jobs are lost."""
         for task in self._tasks:
             task.cancel()
         for job in self._list_active():
             logger.warning("Job %r is still %s as the scheduler closes", job.name, job.status)
+            if job.attempt > 0 and job.settings.pickled_output:
+                outcome = JobOutcome(LOST, error="its cluster was closed: submit it again")
+                # At the interpreter's exit, there are no new threads. The job then falls silent.
+                with suppress(RuntimeError):
+                    await asyncio.to_thread(_record_end, job.settings, outcome)
 
     def log_event(self, topic: str, msg: object) -> None:
         """Note whether a driver's worker leaves as planned, which `remove_worker` is not told.

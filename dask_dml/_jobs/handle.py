@@ -12,15 +12,16 @@ import threading
 import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import CancelledError, Future
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import Context
 from typing import Any
 
-from distributed import Client, SpecCluster
+from distributed import Client
 
 from dask_dml._compat.distributed import (
     address_of,
     call_scheduler,
+    get_scheduler_id,
     in_loop,
     is_connected,
     is_reconnecting,
@@ -30,6 +31,7 @@ from dask_dml._compat.stdlib import wait
 from dask_dml._faults.client import SCHEDULER_ERRORS, SilentSchedulerError, wait_for_reply
 from dask_dml._faults.cluster_upkeep import keep_planned_workers
 from dask_dml._faults.policy import FaultPolicy
+from dask_dml._jobs.closing import ClosingWarning, has_closed
 from dask_dml._jobs.messages import (
     ClientMessage,
     EventMessage,
@@ -43,7 +45,7 @@ from dask_dml._monitoring.progress_bar import ProgressBar
 from dask_dml._storage.zarr.job_folder import read_log, read_stored_job
 from dask_dml._storage.zarr.locations import StoreLocation, resolve_location
 from dask_dml._utils.call_site import relay_warning, warn_at_call_site
-from dask_dml._utils.job_statuses import CANCELLED, ENDED, FAILED, FINISHED, QUEUED
+from dask_dml._utils.job_statuses import CANCELLED, ENDED, FAILED, FINISHED, LOST, QUEUED
 from dask_dml._utils.objects import join_reprs
 from dask_dml.errors import ClusterError, FaultWarning, FitError, StoreError
 
@@ -68,6 +70,10 @@ class DisconnectedError(FitError):
 
 class UnknownJobError(ClusterError):
     """The cluster does not have a job, or no longer."""
+
+
+class LostJobError(UnknownJobError):
+    """The scheduler that had a job is gone."""
 
 
 _GONE_ERRORS = (DisconnectedError, UnknownJobError)
@@ -120,6 +126,8 @@ class Job:
         self._store = output
         self._has_opened_output = False
         self._client = client
+        self._scheduler_id = get_scheduler_id(client)
+        self._cluster = client.cluster  # The client forgets it when it closes.
         self._token = token
         self._call = call  # only the submitting client has it
         self._functions: dict[str, Any] = {}  # for `load_model`, in the submitting client
@@ -132,15 +140,17 @@ class Job:
 
     @property
     def status(self) -> str:
-        """One of "queued", "running", "finished", "failed" and "cancelled".
+        """One of "queued", "running", "finished", "failed", "cancelled" and "lost".
 
-        A job is queued whenever it waits for a worker to drive it, also after it has lost one.
+        A job is queued whenever it waits for a worker to drive it, also after it has lost one. It
+        is lost if its scheduler is gone, and `result` then says how to resume it.
         """
         if self._status not in ENDED:
             try:
                 self._poll(first=None, wait_s=0.0)
             except _GONE_ERRORS as error:
-                self._adopt_stored_end(error)
+                with suppress(LostJobError):
+                    self._adopt_stored_end(error)
         return self._status
 
     def result(self, timeout: float | None = None) -> Any:
@@ -165,8 +175,10 @@ class Job:
             If the job has not ended within `timeout`.
         concurrent.futures.CancelledError
             If the job was cancelled.
+        ClusterError
+            If the job is lost with its scheduler.
         FitError
-            If the scheduler has been unreachable for five minutes. The job continues.
+            If the scheduler has been unreachable for five minutes. The job may continue.
         Exception
             Any error of the fit.
         """
@@ -251,21 +263,43 @@ class Job:
         # Once the driver has accepted the output, it is this job's even under another token.
         is_accepted = self._has_opened_output or self._status == FINISHED
         is_this_job = is_accepted or stored.token == self._token
-        return stored.status if is_this_job else None
+        if not is_this_job:
+            return None
+        return LOST if stored.is_lost else stored.status
 
     def _adopt_stored_end(self, error: Exception) -> None:
-        """Take the status from the job's output if that shows an end, or else raise ``error``."""
+        """Take the status from the job's output if that shows an end, or else raise an error."""
         status = self._read_stored_status()
-        if status not in ENDED:
+        if status in ENDED:
+            self._status = str(status)
+        elif status == LOST or self._is_scheduler_gone:
+            self._status = LOST
+            raise self._make_lost_error() from None
+        else:
             raise error
-        self._status = str(status)
+
+    @property
+    def _is_scheduler_gone(self) -> bool:
+        """Whether the client's cluster has closed, or another scheduler has taken its address."""
+        present_id = get_scheduler_id(self._client)
+        is_replaced = bool(present_id and self._scheduler_id) and present_id != self._scheduler_id
+        return is_replaced or has_closed(self._cluster)
+
+    def _make_lost_error(self) -> LostJobError:
+        source = "its checkpoint, if it has one" if self.output is None else self.output
+        return LostJobError(
+            f"the scheduler of job {self.name!r} was closed or lost, and the job is lost with it. "
+            f"Repeat the call on a running cluster: it resumes from {source}"
+        )
 
     def _keep_workers(self) -> None:
-        """If the client owns the cluster, have it replace lost workers until the job has ended."""
+        """If the client owns the cluster, have it replace lost workers and warn of its closing."""
         client = self._client
         request = {"token": self._token, "first": None, "wait_s": _POLL_S}
-        if not isinstance(client.cluster, SpecCluster):
+        if client.cluster is None:
             return
+        open_jobs = ClosingWarning.of(client.cluster)
+        open_jobs.add(self._token, self.name, self.output)
 
         async def keep() -> None:
             with keep_planned_workers(client, self._patience_s):
@@ -275,10 +309,8 @@ class Job:
                     except SCHEDULER_ERRORS:
                         await asyncio.sleep(_RETRY_S)
                         continue
-                    if reply is None:
-                        return
-                    status, _, _ = reply
-                    if status in ENDED:
+                    if reply is None or reply[0] in ENDED:
+                        open_jobs.discard(self._token)
                         return
 
         # This gets an empty context, because the caller's would keep its data alive.
@@ -382,6 +414,10 @@ class Job:
     ) -> Any:
         """Like `_ask`, but raise `UnknownJobError` if the board does not have this job."""
         reply = self._ask(handler, deadline_s, **arguments)
+        if reply is None and self._status not in ENDED:
+            self._wait_for_client()  # which then knows its new scheduler
+            if self._is_scheduler_gone:
+                raise self._make_lost_error()
         if reply is None:
             raise unknown_job_error(self._client, self.name)
         return reply
@@ -398,6 +434,8 @@ class Job:
         while is_connected(client) or is_reconnecting(client):
             if is_reconnecting(client) and self._read_stored_status() in ENDED:
                 break  # The caller can read the output instead of waiting.
+            if has_closed(self._cluster):
+                raise self._make_lost_error()
             coroutine = call_scheduler(client, handler, token=self._token, **arguments)
             future = in_loop(client, coroutine)
             self._enforce_deadline(future, deadline_s)
@@ -423,9 +461,9 @@ class Job:
                 break
             time.sleep(_RETRY_S)
         raise DisconnectedError(
-            f"the connection to the scheduler is lost, but job {self.name!r} continues on the "
-            f"cluster. Connect a new Client, and fetch the result with dask_dml.attach("
-            f"{self.name!r}).result(). If the cluster itself is gone, submit the job again"
+            f"the connection to the scheduler is lost, but job {self.name!r} may continue: connect "
+            f"a new Client, and call dask_dml.attach({self.name!r}).result(). If the scheduler "
+            "itself is lost, repeat the call, which resumes from its checkpoint or output"
         ) from cause
 
     def _enforce_deadline(self, future: Future[Any], deadline_s: float) -> None:

@@ -7,3 +7,5 @@ FAILED = "failed"
 CANCELLED = "cancelled"
 ENDED = (FINISHED, FAILED, CANCELLED)
 STATUSES = (QUEUED, RUNNING, *ENDED)
+# No cluster lists a job with this status, since its own is gone.
+LOST = "lost"

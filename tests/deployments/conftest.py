@@ -1,4 +1,4 @@
-"""Jobs on a real Slurm and a real dask-gateway; `make test-deployments` installs both."""
+"""Jobs on real Slurm, dask-gateway and Kubernetes, which `make test-deployments` installs."""
 
 from __future__ import annotations
 

@@ -9,7 +9,7 @@ from typing import Any
 
 from dask_dml._storage.zarr.locations import StoreLocation
 from dask_dml._storage.zarr.store import read_file, read_manifest
-from dask_dml._utils.job_statuses import FINISHED
+from dask_dml._utils.job_statuses import FINISHED, LOST, RUNNING
 from dask_dml.errors import StoreFormatError
 
 STATUS_FILE = "job.json"
@@ -17,6 +17,8 @@ LOG_FILE = "log.txt"
 SCORES_FILE = "cv_results.csv"
 STATE_FOLDER = "state"
 MODEL_FOLDER = "model"
+# A job is reported as lost if no driver has rewritten the status file for this long.
+_MAX_SILENCE_S = 15.0
 
 
 @dataclass(frozen=True)
@@ -36,6 +38,12 @@ class StoredJob:
     token: str
     attempt: int
     writer: dict[str, Any]
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether its scheduler has closed under it, or it has fallen silent."""
+        is_silent = self.status == RUNNING and time.time() - self.updated_s > _MAX_SILENCE_S
+        return self.status == LOST or is_silent
 
 
 def read_stored_job(location: StoreLocation) -> StoredJob | None:
@@ -71,6 +79,12 @@ def locate_model(location: StoreLocation) -> StoreLocation:
         return location
     if job.status != FINISHED and not has_model(location):
         when = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(job.updated_s))
+        if job.is_lost:
+            unless = "" if job.status == LOST else ", unless it is waiting for workers"
+            raise StoreFormatError(
+                f"{location.url} has no model yet: job {job.name!r} was last alive at {when}, and "
+                f"is lost with its cluster{unless}. To resume it, submit it again with this output"
+            )
         error = f" ({job.error})" if job.error else ""
         raise StoreFormatError(
             f"{location.url} has no model yet: at {when}, the status of job {job.name!r} was "

@@ -188,6 +188,7 @@ def test_the_scheduler_is_killed_under_a_living_client(
     ):
         descent(**arguments, callbacks=[on_round(2, kill)]).fit(data)
     assert str(place / "round-000003") in str(raised.value)
+    assert raised.match(r"the scheduler .* lost")
     model = descent(**arguments).fit(data)
     same_bits(model, undisturbed)
     assert "checkpoint-resumed" in set(model.faults_["kind"])

@@ -345,3 +345,28 @@ def test_a_client_that_closes_just_before_a_request_says_how_to_attach(threaded,
         monkeypatch.setattr(handle, "in_loop", close_first)
         with pytest.raises(FitError, match=r"dask_dml\.attach"):
             job.logs()
+
+
+def test_a_job_whose_cluster_is_closed_is_lost_aloud(output, caplog):
+    with start_threaded_cluster(1) as client:
+        cluster = client.cluster
+        dml.submit(Ridge(), X, Y, name="quick").result()
+        wait_until(lambda: "close" not in vars(cluster), "the cluster is as it was")
+        job = submit_endless(output)
+    assert f"Closing this cluster ends job {job.name!r}" in caplog.text
+    assert "quick" not in caplog.text
+    assert job.status == read_status(output)["status"] == "lost"
+    with pytest.raises(ClusterError, match=r"job is lost.*Repeat the call.*nightly"):
+        job.result()
+    with pytest.raises(StoreFormatError, match=r"is lost with its cluster\. To resume it, submit"):
+        dml.load_model(output)
+
+    # A cluster that is killed cannot say so.
+    silent = read_status(output) | {"status": "running", "updated_s": 0.0}
+    (output / "job.json").write_text(json.dumps(silent))
+    with pytest.raises(StoreFormatError, match=r"last alive at 1970.*is lost"):
+        dml.load_model(output)
+    with start_threaded_cluster(1):
+        again = submit_endless(output)
+        assert again.status == "running"
+        again.cancel()
