@@ -6,7 +6,7 @@ import statistics
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
-from dask_dml._compat.distributed import fetch_removal
+from dask_dml._compat.distributed import fetch_removal, fetch_workers
 from dask_dml._distributed.block_recovery import BlockRecovery
 from dask_dml._distributed.block_table import BlockTable
 from dask_dml._distributed.context import ClusterContext
@@ -166,8 +166,10 @@ class Rebalancer:
 
     def _report_departure(self, worker: str) -> None:
         """Report why a worker is gone, and how many blocks were lost with it."""
+        # A retired worker stops running before it is removed, so this must be asked first.
+        status = fetch_workers(self._context.client).get(worker, {}).get("status")
         removal = fetch_removal(self._context.client, worker)
-        if removal is not None and removal.is_expected:
+        if status == "closing_gracefully" or (removal is not None and removal.is_expected):
             kind = "worker-left"
             evidence = "retired or closed on request"
         else:

@@ -879,8 +879,9 @@ def _queue_retry(job: _JobState, lost_worker: str, n_failures: int) -> None:
     if n_failures > retries:
         raise FitError(
             f"the driver of job {job.name!r} was lost {n_failures} times, last on {lost_worker} "
-            f"(FaultPolicy(retries={retries})). Check the workers' logs. If they run out "
-            f"of memory, add a larger one with --resources {DRIVER_RESOURCE}=1",
+            f"(FaultPolicy(retries={retries})). Check the workers' logs. If these end without an "
+            "error, they were probably killed for their memory (OOMKilled on Kubernetes): use "
+            f"smaller partitions, or add a larger worker with --resources {DRIVER_RESOURCE}=1",
             worker=lost_worker,
         )
     job.set_status(QUEUED, f"{lost_worker} was lost; retry {n_failures} of {retries}")

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Usage: unpack_programs.sh FOLDER. Unpacks Debian 12's Slurm, sshd and container runtime into FOLDER, with the libraries
-# that this machine lacks. Installing them instead would need root, and would start system services.
+# Usage: unpack_programs.sh FOLDER. Unpacks Debian 12's Slurm, sshd and container runtime into FOLDER,
+# with the libraries that this machine lacks. Installing them instead would need root, and would start
+# system services.
 set -euo pipefail
 folder=$(realpath -m "$1")
 mkdir -p "$folder"/apt/{lists,archives}/partial
