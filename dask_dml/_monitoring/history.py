@@ -53,15 +53,12 @@ _KINDS = ("sums", "gradients", "Hessians")
 # A worker's blocks are shown as ranges, such as "0-7, 12". If that would take more ranges than
 # this, only the number of blocks is shown.
 _MAX_RANGES = 4
-# The columns of `WorkerTimes._times_s`.
-_COMPUTING = 0
-_TOTALS_AT_JOIN = slice(1, 3)
 
 
 class WorkerTimes:
     """Accumulates how long each worker spent computing, waiting and communicating.
 
-    In each round, a worker's time is split as follows:
+    In each round that a worker takes part in, its time is split as follows:
 
     - computing: its own compute time;
     - waiting: the busiest worker's compute time minus its own;
@@ -69,13 +66,9 @@ class WorkerTimes:
     """
 
     def __init__(self) -> None:
-        # `_row_of` maps each worker to its row of `_times_s`. Column 0 is the worker's total
-        # compute time. Columns 1 and 2 hold the values that `_round_totals_s` had when the worker
-        # joined, so that earlier rounds can be subtracted.
+        # Each worker's row of `_times_s`, which has its totals of these three.
         self._row_of: dict[str, int] = {}
         self._times_s = np.empty((0, 3))
-        # Two running totals over all rounds: the busiest worker's compute time, and the wall time.
-        self._round_totals_s = np.zeros(2)
         # The last round's workers and their indices in `_times_s`, cached since they rarely change.
         self._last_workers: list[str] = []
         self._last_rows: list[int] = []
@@ -88,10 +81,9 @@ class WorkerTimes:
         if workers != self._last_workers:
             self._update_workers(workers)
         busy_s = np.fromiter(result.busy_s.values(), float, len(workers))
-        self._times_s[self._last_rows, _COMPUTING] += busy_s
         busiest_s = busy_s.max(initial=0.0)
-        wall_s = max(result.seconds, busiest_s)
-        self._round_totals_s += (busiest_s, wall_s)
+        sending_s = np.full(len(workers), max(result.seconds - busiest_s, 0.0))
+        self._times_s[self._last_rows] += np.column_stack([busy_s, busiest_s - busy_s, sending_s])
         # Reformat the workers' block ranges only if the round has a new map of blocks to workers.
         if result.placement and result.placement is not self._placement:
             self._block_ranges = _name_blocks(result.placement)
@@ -103,22 +95,12 @@ class WorkerTimes:
         newcomers = [worker for worker in workers if worker not in self._row_of]
         for worker in newcomers:
             self._row_of[worker] = len(self._row_of)
-        new_rows = np.zeros((len(newcomers), self._times_s.shape[1]))
-        new_rows[:, _TOTALS_AT_JOIN] = self._round_totals_s
-        self._times_s = np.concatenate([self._times_s, new_rows])
+        self._times_s = np.concatenate([self._times_s, np.zeros((len(newcomers), 3))])
         self._last_workers = workers
         self._last_rows = [self._row_of[worker] for worker in workers]
 
     def describe(self) -> dict[str, dict[str, Any]]:
         """Return each worker's seconds spent computing, waiting and sending, and its blocks."""
-        times_s = self._times_s
-        computing_s = times_s[:, _COMPUTING]
-        # For each worker, only the rounds since it joined count.
-        busiest_s, wall_s = (self._round_totals_s - times_s[:, _TOTALS_AT_JOIN]).T
-        # A worker waits until the busiest one is done. The rest of a round counts as sending.
-        waiting_s = np.maximum(busiest_s - computing_s, 0.0)
-        sending_s = np.maximum(wall_s - busiest_s, 0.0)
-        worker_rows = np.stack([computing_s, waiting_s, sending_s], axis=1).tolist()
         # Another thread may just have added a worker that has no times yet, hence `strict=False`.
         return {
             worker: {
@@ -128,7 +110,7 @@ class WorkerTimes:
                 "blocks": self._block_ranges.get(worker, ""),
             }
             for worker, (computing, waiting, sending) in zip(
-                list(self._row_of), worker_rows, strict=False
+                list(self._row_of), self._times_s.tolist(), strict=False
             )
         }
 

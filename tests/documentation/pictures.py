@@ -28,7 +28,7 @@ from dask_dml.ensemble import HistGradientBoostingClassifier
 IMAGES = ROOT / "docs" / "images"
 KEEP_TITLE_AND_EFFECTS = """() => {
   const sections = [...document.querySelectorAll("section")];
-  const effects = sections.find((each) => each.textContent.startsWith("Effects of the features"));
+  const effects = sections.find((each) => each.textContent.includes("Effects of the features"));
   [...effects.querySelector(".small").children].slice(2).forEach((each) => each.remove());
   document.querySelector("main").replaceChildren(sections[0], effects);
 }"""
@@ -100,7 +100,9 @@ def draw_lost_worker():
             elif number == 55:
                 page.goto(client.dashboard_link.replace("status", "dml"))
                 page.get_by_role("img").first.wait_for()
-                page.screenshot(path=IMAGES / "lost_worker.png", full_page=True)
+                card = page.locator("section", has_text="Workers: ").bounding_box()
+                top = {"x": 0, "y": 0, "width": 1200, "height": card["y"] + card["height"] + 10}
+                page.screenshot(path=IMAGES / "lost_worker.png", full_page=True, clip=top)
 
         model = HistGradientBoostingClassifier(
             max_iter=60, early_stopping=True, callbacks=[disturb]
