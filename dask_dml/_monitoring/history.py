@@ -71,7 +71,7 @@ class WorkerTimes:
         self._times_s = np.empty((0, 3))
         # The last round's workers and their indices in `_times_s`, cached since they rarely change.
         self._last_workers: list[str] = []
-        self._last_rows: list[int] = []
+        self._last_rows = np.empty(0, np.intp)
         self._placement: Mapping[int, str] = {}
         self._block_ranges: dict[str, str] = {}
 
@@ -97,7 +97,7 @@ class WorkerTimes:
             self._row_of[worker] = len(self._row_of)
         self._times_s = np.concatenate([self._times_s, np.zeros((len(newcomers), 3))])
         self._last_workers = workers
-        self._last_rows = [self._row_of[worker] for worker in workers]
+        self._last_rows = np.array([self._row_of[worker] for worker in workers], np.intp)
 
     def describe(self) -> dict[str, dict[str, Any]]:
         """Return each worker's seconds spent computing, waiting and sending, and its blocks."""
