@@ -92,23 +92,31 @@ class DaskDMLError(Exception):
 class _InputError(DaskDMLError):
     """A mistake in the user's data or arguments, which the message alone explains."""
 
-    def _shorten_traceback(self, is_off: bool) -> None:
-        """Keep only the user's own frames. ``is_off`` is the setting ``dml.full-tracebacks``."""
-        if is_off:
-            return
-        kept = None
-        for frame, line in reversed(list(walk_tb(self.__traceback__))):
-            package, _, _ = frame.f_globals.get("__name__", "").partition(".")
-            if package not in _LIBRARIES:
-                kept = types.TracebackType(kept, frame, tb_lasti=-1, tb_lineno=line)
-        self.__traceback__ = kept
-        self.__cause__ = None  # This hides `__context__` too, but does not remove it.
-
     def _render_traceback_(self) -> object:
         """Format the error for IPython, also if it comes from the user's own ``compute()``."""
-        self._shorten_traceback(is_off=dask.config.get("dml.full-tracebacks", False))
+        if not dask.config.get("dml.full-tracebacks", False):
+            shorten_traceback(self)
         formatter = sys.modules["IPython"].get_ipython().InteractiveTB
         return formatter.structured_traceback(type(self), self, self.__traceback__)
+
+
+def shorten_traceback(error: ValueError | _InputError) -> None:
+    """Keep only the user's own frames, if we or scikit-learn have refused the input."""
+    frames = [
+        (frame.f_globals.get("__name__", "").partition(".")[0], frame, line)
+        for frame, line in walk_tb(error.__traceback__)
+    ]
+    innermost_package = frames[-1][0] if frames else ""
+    # The error remembers this, since it may leave further calls without its innermost frames.
+    is_of_sklearn = vars(error).setdefault("_is_of_sklearn", innermost_package == "sklearn")
+    if not (is_of_sklearn or isinstance(error, _InputError)):
+        return
+    kept = None
+    for package, frame, line in reversed(frames):
+        if package not in _LIBRARIES:
+            kept = types.TracebackType(kept, frame, tb_lasti=-1, tb_lineno=line)
+    error.__traceback__ = kept
+    error.__cause__ = None  # This hides `__context__` too, but does not remove it.
 
 
 class DataError(_InputError, ValueError):

@@ -12,6 +12,7 @@ from IPython.core.ultratb import AutoFormattedTB
 
 from dask_dml.errors import DataError
 from dask_dml.linear_model import Ridge
+from dask_dml.preprocessing import StandardScaler
 
 X = np.array([[0.0], [1.0], [np.nan]])
 Y = np.arange(3.0)
@@ -26,6 +27,12 @@ def test_bad_data_shows_only_the_users_frames():
         Ridge().fit(da.from_array(X), Y)
     assert list_files(raised.value) == [__file__]
     assert "".join(traceback.format_exception(raised.value)).count("Traceback") == 1
+
+
+def test_so_does_data_that_scikit_learn_refuses():
+    with pytest.raises(ValueError, match="infinity") as raised:
+        StandardScaler().fit(da.from_array(np.nan_to_num(X, nan=np.inf)))
+    assert list_files(raised.value) == [__file__]
 
 
 def test_a_setting_keeps_the_whole_traceback():

@@ -54,7 +54,7 @@ from dask_dml._faults.task_keys import SUPERVISED
 from dask_dml._faults.worker_demand import submit_keepalive
 from dask_dml._utils.config import read_setting
 from dask_dml._utils.context import set_within
-from dask_dml.errors import ClusterError, IncompatibleError, NoWorkersError, _InputError
+from dask_dml.errors import ClusterError, IncompatibleError, NoWorkersError, shorten_traceback
 
 _DEFAULT_POLICY = FaultPolicy()
 
@@ -123,8 +123,10 @@ class Scope:
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         is_public_call = self._outer is None or self._owner is not None
         # The client's setting decides. A job's driver has a copy of it, but a task does not.
-        if isinstance(error, _InputError) and is_public_call and not is_in_task():
-            error._shorten_traceback(is_off=read_setting("dml.full-tracebacks", "", bool))
+        if isinstance(error, ValueError) and is_public_call and not is_in_task():
+            wants_whole = read_setting("dml.full-tracebacks", "", bool)
+            if not wants_whole:
+                shorten_traceback(error)
         try:
             with _checking():
                 self._resources.close()

@@ -166,7 +166,9 @@ def _detect_repeated_work(faults: pd.DataFrame) -> Iterator[_Symptom]:
     if not departures.empty:
         repeated_s = costly["cost_s"][is_of_lost_worker].sum()
         addresses = shorten_list(sorted(set(departures["worker"])))
-        evidence = f"repeating the work of {addresses} took {repeated_s:.1f} s; see faults_"
+        # Only rounds measure what a loss costs.
+        cost = f"took {repeated_s:.1f} s" if repeated_s else "was not timed"
+        evidence = f"repeating the work of {addresses} {cost}; see faults_"
         yield _Symptom(_LOST_WORKERS, evidence, repeated_s)
 
     of_late_workers = costly[~is_of_lost_worker & costly["kind"].isin(_LATE)]

@@ -22,6 +22,7 @@ from dask_dml._inputs.raw_input import read_like_training
 from dask_dml._inputs.rows import Rows
 from dask_dml._monitoring.stages import report_stage, with_progress
 from dask_dml._numerics.matrix.operations import as_csr, as_dense
+from dask_dml._partitions.collections.compute import compute
 from dask_dml._runtime.supervision import supervised
 from dask_dml._utils.objects import shorten_reprs
 from dask_dml._utils.typing import Array
@@ -115,8 +116,7 @@ def shap_values(
             )
         return values
     reference = values if background is None else explainer.explain_rows(_open(model, background))
-    means = reference.mean()
-    means = means if isinstance(means, pd.Series) else means.compute()
+    (means,) = compute(reference.mean())
     shift = -means.to_numpy()
     shift[-1] = means.iloc[:-1].sum()
     return table_of(values).map_partitions(partial(np.add, shift))

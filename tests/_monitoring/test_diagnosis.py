@@ -64,7 +64,7 @@ def test_stale_updates_are_named(n_fits):
 def test_a_lost_worker_is_named_even_if_it_has_cost_no_time():
     model = LogisticRegression().fit([[0.0], [1.0], [2.0], [3.0]], [0, 1, 0, 1])
     model.faults_ = model.faults_.reindex([0]).assign(kind="worker-lost", worker="w1", cost_s=0.0)
-    assert str(model.diagnose()).startswith("lost workers: repeating the work of w1 took 0.0 s")
+    assert str(model.diagnose()).startswith("lost workers: repeating the work of w1 was not timed")
 
 
 @pytest.mark.slow(quick_cases=2)

@@ -35,6 +35,7 @@ OPTIONAL_KEYS = {
     "_n_one_hot",
     "max_thresholds",
     "refit",
+    "store_words",
 }
 # The archive also records the version of a library that we no longer use.
 RETIRED_KEY = "/environment/numba"
