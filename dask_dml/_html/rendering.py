@@ -30,6 +30,7 @@ def _make_environment() -> Environment:
         lstrip_blocks=True,
         extensions=["jinja2.ext.do"],
     )
+    environment.policies["json.dumps_kwargs"] = {}  # Keys keep their order.
     environment.filters |= {
         "number": formats.format_number,
         "whole": formats.format_whole,

@@ -296,7 +296,7 @@ class DashboardPlugin(SchedulerPlugin):
         """Mark the running fits of a disconnected client as ended."""
         self._board.forget(client)
 
-    def snapshot(self, form: str, chosen: str) -> str:
+    def snapshot(self, chosen: str, form: str = "json") -> str:
         """Return the jobs and the selected fit, as "json" or as the "html" of the page."""
         now_s = time.time()
         if now_s > self._cached_s + _CACHE_S:
@@ -329,4 +329,4 @@ class _ContentHandler(RequestHandler):
     def get(self, form: str) -> None:
         if form == "json":
             self.set_header("Content-Type", "application/json")
-        self.write(self._read(form, self.get_argument("fit", "")))
+        self.write(self._read(self.get_argument("fit", ""), form))

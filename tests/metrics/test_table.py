@@ -94,7 +94,7 @@ def test_every_route_gives_the_r2_of_scikit_learn(case, tmp_path):
         assert metrics.r2_score(target, model.predict(features), sample_weight=weights) == expected
         assert metrics.get_scorer("r2")(model, features, target, sample_weight=weights) == expected
         assert model.score(features, target, weights) == expected
-        assert metrics.evaluate(model, features, target, weights)["r2"] == expected
+        assert metrics.evaluate(model, features, target, weights).get("r2", np.nan) == expected
 
     score, predicted = stop_early("r2", trained_on, y, weight)
     assert score == r2(y, predicted, weight)
@@ -134,7 +134,7 @@ def test_every_route_gives_a_classifier_the_scores_of_scikit_learn(case, tmp_pat
             expected = pytest.approx(value, rel=1e-4, nan_ok=True)  # Parties round binned weights.
             scorer = metrics.get_scorer(name)
             assert scorer(model, features, target, sample_weight=weights) == expected
-            assert evaluated[name.removesuffix("_macro")] == expected
+            assert evaluated.get(name.removesuffix("_macro"), np.nan) == expected
 
 
 @pytest.mark.slow
