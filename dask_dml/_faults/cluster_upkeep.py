@@ -34,6 +34,7 @@ from dask_dml._compat.distributed import (
 )
 from dask_dml._faults.fault_events import MACHINE_LOST, REPLACEMENT_FAILED
 from dask_dml._utils.config import read_setting
+from dask_dml.errors import ClusterError, NoWorkersError
 
 logger = logging.getLogger(__name__)
 
@@ -68,8 +69,21 @@ def keep_planned_workers(client: Client, patience_s: float = 0.0) -> Iterator[No
     Context().run(cluster.loop.add_callback, upkeep.acquire, patience_s)
     try:
         yield
+    except NoWorkersError as error:
+        # If a job has lost all its workers, it has no driver left to hear of this.
+        if upkeep.launch_failure:
+            add_likely_cause(error, upkeep.launch_failure)
+        raise
     finally:
         cluster.loop.add_callback(upkeep.release, patience_s)
+
+
+def add_likely_cause(error: ClusterError, cause: str) -> None:
+    """Extend an error's message, which need not be its only argument."""
+    message = str(error)
+    if cause not in message:
+        extended = f"{message}. A likely cause: {cause}"
+        error.args = tuple(extended if each == message else each for each in error.args)
 
 
 @dataclass
@@ -128,6 +142,7 @@ class _Upkeep:
         self._sightings: dict[str, _Sighting] = {}  # by the machine's name
         self._replaced_keys: set[object] = set()
         self._launches = _Backoff()
+        self.launch_failure = ""  # the latest, unless a launch has succeeded since
 
     def acquire(self, patience_s: float) -> None:
         self._patiences_s.append(patience_s)
@@ -159,6 +174,7 @@ class _Upkeep:
         if cause:
             await self._record_failed_launch(cause)
         elif not any(sighting.is_on_trial for sighting in self._sightings.values()):
+            self.launch_failure = ""
             self._launches = _Backoff()
 
     def _observe(self) -> None:
@@ -268,7 +284,8 @@ class _Upkeep:
                 del cluster.worker_spec[key]
             self._launches = _Backoff()
             action = f"given up after {n_tries} tries: cluster.scale({n_planned}) tries again"
-        await self._report(REPLACEMENT_FAILED, f"a new worker has failed: {cause}", action)
+        self.launch_failure = f"a new worker has failed: {cause}"
+        await self._report(REPLACEMENT_FAILED, self.launch_failure, action)
 
     async def _report(self, kind: str, evidence: str, action: str) -> None:
         """Log an event, and have the fault monitor pass it to the running fits."""

@@ -44,7 +44,7 @@ from dask_dml._faults.client import (
     is_in_task,
     wait_for_reply,
 )
-from dask_dml._faults.cluster_upkeep import keep_planned_workers
+from dask_dml._faults.cluster_upkeep import add_likely_cause, keep_planned_workers
 from dask_dml._faults.fault_events import FAULTY, REPLACEMENT_FAILED, FaultEvent
 from dask_dml._faults.monitor_client import MonitorClient
 from dask_dml._faults.policy import FaultPolicy, Restriction
@@ -149,13 +149,13 @@ class Scope:
         """Add the large input files to an error about memory, which names only tasks."""
         for explanation in self._large_inputs.values():
             if "memory" in str(error):
-                _add_likely_cause(error, explanation)
+                add_likely_cause(error, explanation)
 
     def _name_failed_replacement(self, error: NoWorkersError) -> None:
         """Add to an error about a lack of workers why no new ones have come."""
         events = [event for event, _ in self.list_faults() if event.kind == REPLACEMENT_FAILED]
         if events:
-            _add_likely_cause(error, events[-1].evidence)
+            add_likely_cause(error, events[-1].evidence)
 
     def _pass_on_failure(self, error: BaseException | None) -> None:
         """Make sure that a lack of workers ends this scope and the enclosing one.
@@ -287,14 +287,6 @@ class Scope:
             if not scope._is_closed:
                 yield scope
             scope = scope._outer
-
-
-def _add_likely_cause(error: ClusterError, cause: str) -> None:
-    """Extend an error's message, which need not be its only argument."""
-    message = str(error)
-    if cause not in message:
-        extended = f"{message}. A likely cause: {cause}"
-        error.args = tuple(extended if each == message else each for each in error.args)
 
 
 def _current_scope() -> Scope | None:
