@@ -31,8 +31,8 @@ requirements:
     - python >=3.11
     - click >=8.2,<9
     - cloudpickle >=3
-    - dask >=2026.3,<2026.12
-    - distributed >=2026.3,<2026.12
+    - dask >=2026.7,<2026.12
+    - distributed >=2026.7,<2026.12
     - fsspec >=2025.3
     - google-crc32c >=1.6,<2
     - jinja2 >=3.1.2,<4
