@@ -12,7 +12,6 @@ from dask_dml._inputs.containers import container_of, open_container, table_of
 from dask_dml._partitions.collections.base_dataset import BaseDataset
 from dask_dml._partitions.collections.raw_columns import RawColumns, drop_blank
 from dask_dml._partitions.values.dtypes import float_type
-from dask_dml._partitions.values.names import default_names
 from dask_dml._partitions.values.notation import get_notations
 from dask_dml._tables.encoding.encoders import TableEncoder
 from dask_dml._tables.encoding.schema import reconcile
@@ -26,7 +25,7 @@ from dask_dml.errors import DataError, DataWarning
 
 def remember_raw_columns(step: BaseEstimator, dataset: BaseDataset | None) -> None:
     """Record the columns of the training data if it is a dataset that names them."""
-    if dataset is None or dataset.feature_names == default_names(dataset.n_columns):
+    if dataset is None or dataset._has_default_names:
         vars(step).pop("_raw_columns", None)
     else:
         step._raw_columns = dataset._raw_columns

@@ -432,8 +432,6 @@ def sample_test_set(
     else:
         parts = list(_test_local(draw, rows, y, weight))
     drawn = plan.compute(plan.sum(parts))
-    if drawn is None:
-        raise DataError("X has no rows: pass a test set")
     order = np.argsort(drawn.y["position"])
     vectors = drawn.y[order]
     table = drawn.table.iloc[order].reset_index(drop=True)

@@ -107,13 +107,13 @@ def shap_values(
     rows = _open(model, X)
     raw_names = get_column_names(rows) if rows.dataset is None else rows.dataset._raw_columns.names
     explainer = Explainer.of(steps, steps.select_columns(raw_names), target_class)
+    if background is not None and not explainer.is_linear:
+        raise IncompatibleError(
+            "background is for linear models, and the SHAP values of trees refer to their "
+            "training set: leave it out"
+        )
     values = explainer.explain_rows(rows)
     if not explainer.is_linear:
-        if background is not None:
-            raise IncompatibleError(
-                "background is for linear models, and the SHAP values of trees refer to their "
-                "training set: leave it out"
-            )
         return values
     reference = values if background is None else explainer.explain_rows(_open(model, background))
     (means,) = compute(reference.mean())

@@ -65,7 +65,7 @@ class _Batch:
     @property
     def candidate(self) -> str:
         """The parameters that this batch tries, in short, or "" if it tries none."""
-        parameters = {} if self.fit is None else self.fit.parameters
+        parameters = {} if (fit := self.fit) is None else fit.parameters
         settings = []
         for name, value in parameters.items():
             text = format_number(value) if isinstance(value, float) else reprlib.repr(value)

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 import numpy as np
 from numpy.typing import ArrayLike
 
+from dask_dml._partitions.values.names import default_names
 from dask_dml._utils.objects import join_reprs, shorten_reprs, without_none
 from dask_dml.errors import DataError, IncompatibleError
 
@@ -294,6 +295,11 @@ class BaseDataset:
     def _require_classes(self, y: ArrayLike, operation: str) -> ArrayLike:
         """Return a target whose classes reveal no party's amounts, or raise DataError."""
         return y
+
+    @property
+    def _has_default_names(self) -> bool:
+        """Whether the columns are called x0, x1 and so on."""
+        return self.feature_names == default_names(self.n_columns)
 
     @property
     def _party_columns(self) -> dict[str, tuple[int, int]]:

@@ -66,11 +66,6 @@ class Party:
     # Whether only the party's own workers may read its data; see `party_worker_addresses`.
     is_pinned: bool
 
-    @property
-    def has_default_names(self) -> bool:
-        """Whether the columns of the party's store are called x0, x1 and so on."""
-        return self.dataset.feature_names == default_names(self.dataset.n_columns)
-
 
 def _contrast(party: Party, group: Sequence[Party]) -> Lookalike:
     """Describe what sets a party's store apart from the others of its group."""
@@ -337,7 +332,7 @@ class OwnedDataset(JoinedDataset):
     def _group_lookalikes(self) -> list[list[Lookalike]]:
         groups = []
         for region in self.regions:
-            unnamed = [party for party in region if party.has_default_names]
+            unnamed = [party for party in region if party.dataset._has_default_names]
             by_width = group_by(unnamed, lambda party: party.dataset.n_columns)
             groups += [group for width, group in by_width.items() if width and len(group) > 1]
         return [[_contrast(party, group) for party in group] for group in groups]

@@ -29,7 +29,7 @@ from dask_dml._partitions.collections.indexing import choose_row_chunks, select_
 from dask_dml._partitions.collections.integer_features import widen_integers
 from dask_dml._partitions.collections.raw_columns import RawColumns, rearrange
 from dask_dml._partitions.collections.raw_table import RawTable
-from dask_dml._partitions.values.names import NumberedNames, default_names
+from dask_dml._partitions.values.names import NumberedNames
 from dask_dml._storage.parties.common_columns import unite_classes, unite_columns
 from dask_dml._storage.parties.federated_dataset import (
     JoinedRows,
@@ -309,7 +309,7 @@ def _list_part_columns(datasets: Mapping[str, Dataset]) -> list[RawColumns]:
     parts = []
     edges = chunk_edges([dataset.n_columns for dataset in datasets.values()])
     for dataset, span in zip(datasets.values(), pairwise(edges), strict=True):
-        is_unnamed = dataset.feature_names == default_names(dataset.n_columns)
+        is_unnamed = dataset._has_default_names
         parts.append(
             RawColumns(NumberedNames(range(*span))) if is_unnamed else dataset._raw_columns
         )
