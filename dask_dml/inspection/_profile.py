@@ -326,7 +326,7 @@ def profile(data: Any, target: str | None = None) -> Profile:
     ------
     DataError
         If the data is not 2-D, is empty or has duplicate column names, an array is not numeric,
-        or `target` is not a column.
+        or `target` is not a column or is given for a table of more than 2,000.
     IncompatibleError
         If parties hold different columns of the dataset, and it was opened with ``owners=``; or if
         `target` is given for rows that stay with parties.
@@ -388,6 +388,11 @@ def _profile_table(source: str, rows: Rows, target: str | None) -> Profile:
             raise DataError(
                 f"target must name a column of data, such as {shorten_reprs(names)}, found "
                 f"{reprlib.repr(target)}"
+            )
+        if len(names) > _MAX_DESCRIBED:
+            raise DataError(
+                f"with a target, data may have at most {_MAX_DESCRIBED:,} columns, found "
+                f"{len(names):,}: select some of them, or leave out target"
             )
     contents = TableContents(rows.X)
     if table is not None:

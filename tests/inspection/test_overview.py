@@ -114,6 +114,8 @@ def test_a_wrong_target_and_single_rows_of_parties_are_refused(tmp_path):
     for target in ("lat", TABLE["late"]):
         with pytest.raises(DataError, match="target must name a column of data, such as 'order'"):
             dml.profile(TABLE, target=target)
+    with pytest.raises(DataError, match="at most 2,000 columns, found 2,001"):
+        dml.profile(np.zeros((3, 2_001)), target="x2000")
     stores = [tmp_path / f"{name}.zarr" for name in ("north", "south")]
     for store in stores:
         dml.write_dataset(store, TABLE[["km", "fee"]], LATE)
