@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import math
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 
-_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+import numpy as np
 
 
 def format_number(value: float | None, n_digits: int = 4) -> str:
@@ -42,17 +42,17 @@ def format_duration(duration_s: float) -> str:
 
 def format_date(days: float) -> str:
     """Return the date that is so many days after the start of 1970."""
-    return (_EPOCH + timedelta(days=days)).date().isoformat()
+    return str(np.datetime64(math.floor(days), "D"))
 
 
 def format_minute(days: float) -> str:
     """Like `format_date`, with the hour and the minute."""
-    return (_EPOCH + timedelta(seconds=round(86_400 * days))).isoformat(" ")[:16]
+    return str(np.datetime64(round(86_400 * days) // 60, "m")).replace("T", " ")
 
 
 def format_clock(time_s: float) -> str:
     """Return a Unix time in UTC, since the scheduler need not be in the reader's time zone."""
-    return f"{_EPOCH + timedelta(seconds=time_s):%d %b, %H:%M:%S} UTC"
+    return f"{datetime.fromtimestamp(time_s, UTC):%d %b, %H:%M:%S} UTC"
 
 
 def describe_gap(gap: float | None) -> str:

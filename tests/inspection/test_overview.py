@@ -137,3 +137,9 @@ def test_a_rare_class_can_leak_and_a_few_of_many_classes_are_no_leak():
 def test_long_integers_are_not_taken_for_constants():
     result = dml.profile(pd.DataFrame({"phone": 2**60 + np.arange(400) % 5}))
     assert not any("Constant" in hint for hint in result.hints)
+
+
+def test_the_last_time_that_a_database_has_does_not_overflow():
+    ends = np.array(["2024-01-01", "9999-12-31T23:59:59.999999"] * 10, "M8[us]")
+    overview = dml.profile(pd.DataFrame({"valid_to": ends})).overview
+    assert overview.loc["valid_to", "values"].startswith("2024-01-01 to ")
