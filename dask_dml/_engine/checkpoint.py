@@ -118,6 +118,14 @@ class Checkpoint:
         return f"Checkpoint(store={without_secrets(repr(self.store))}, {rest})"
 
 
+def nest_checkpoint(checkpoint: Checkpoint | str | Path | None, name: str) -> Checkpoint | None:
+    """Return the checkpoint of a further fit, in a subfolder of that of the first."""
+    if checkpoint is None:
+        return None
+    outer = checkpoint if isinstance(checkpoint, Checkpoint) else Checkpoint(checkpoint)
+    return replace(outer, store=f"{str(outer.store).rstrip('/')}/{name}")
+
+
 class Progress(NamedTuple):
     """The solver state after a round, with the work done so far."""
 

@@ -18,6 +18,7 @@ from sklearn.metrics import get_scorer
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._compat.sklearn import get_metric, is_passthrough_scorer, safe_indexing
+from dask_dml._engine.checkpoint import nest_checkpoint
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.executor import Executor
 from dask_dml._engine.query import Block
@@ -155,7 +156,7 @@ class BaseHistGradientBoosting(TreeEstimator):
     refit : "auto" or bool
         Whether to fit again on all samples after early stopping has set some aside. "auto" does so
         for up to 100,000 samples. The second fit has as many iterations for each sample as the
-        first one ran. The scores, the history, callbacks and checkpoints cover only the first.
+        first one ran. The scores, the history and callbacks cover only the first.
     verbose : int
         If positive, log the losses and scores every this many iterations. The lines go to stderr,
         unless `logging` has been configured.
@@ -278,6 +279,11 @@ class BaseHistGradientBoosting(TreeEstimator):
         has_validation_score = self.do_early_stopping_ and solver.stopping.has_validation_set
         self.train_score_ = train_score if self.do_early_stopping_ else np.empty(0)
         self.validation_score_ = validation_score if has_validation_score else np.empty(0)
+        if problem := solver.stopping.describe_problem(state.curve):
+            message = f"{type(self).__name__}(scoring={self.scoring!r}): the score {problem}"
+            warn_at_call_site(message, DataWarning)
+        elif has_validation_score and self.n_iter_ == 1 < state.n_iter:
+            warn_of_first_round(self, has_given_set=validation is not None)
         is_small = sum(source.row_chunks) <= _AUTO_REFIT_ROWS
         wants_refit = is_small if self.refit == "auto" else self.refit
         held_out_fraction = solver.init_step.validation_fraction
@@ -285,11 +291,6 @@ class BaseHistGradientBoosting(TreeEstimator):
             # A small validation set often peaks early by chance, and too few trees cost the most.
             n_iter = math.ceil(state.n_iter / (1.0 - held_out_fraction))
             self._refit(n_iter, X, y, sample_weight, offset)
-        if problem := solver.stopping.describe_problem(state.curve):
-            message = f"{type(self).__name__}(scoring={self.scoring!r}): the score {problem}"
-            warn_at_call_site(message, DataWarning)
-        elif has_validation_score and self.n_iter_ == 1 < state.n_iter:
-            warn_of_first_round(self, has_given_set=validation is not None)
         return self
 
     def _refit(
@@ -300,7 +301,7 @@ class BaseHistGradientBoosting(TreeEstimator):
             max_iter=min(n_iter, self.max_iter),
             early_stopping=False,
             callbacks=(),
-            checkpoint=None,
+            checkpoint=nest_checkpoint(self.checkpoint, "refit"),
             verbose=0,
         )
         final.fit(X, y, sample_weight, offset=offset)

@@ -1,14 +1,16 @@
 """Boosting's second fit, its random thresholds, and the parameters that can be "auto"."""
 
 import math
+import shutil
 
 import dask.array as da
 import numpy as np
 import pytest
 
+from dask_dml import Checkpoint
 from dask_dml.ensemble import HistGradientBoostingRegressor as Trees
 from dask_dml.ensemble import RandomForestRegressor, _hist_gradient_boosting
-from dask_dml.errors import IncompatibleError
+from dask_dml.errors import DataWarning, IncompatibleError
 
 RNG = np.random.default_rng(0)
 X = RNG.normal(size=(1_000, 4))
@@ -27,6 +29,23 @@ def test_a_refit_grows_the_trees_of_all_samples_and_keeps_the_first_scores(refit
     np.testing.assert_array_equal(model.predict(X, offset=X[:, 0]), expected)
     resumed = model.fit(X, Y, **given)
     np.testing.assert_array_equal(resumed.predict(X, offset=X[:, 0]), expected)
+
+
+def test_an_interrupted_refit_resumes_from_its_own_checkpoint(tmp_path):
+    checkpoint = Checkpoint(tmp_path / "fit", every_rounds=10)
+    whole = Trees(**STOPPING, refit=True, checkpoint=checkpoint).fit(X, Y)
+    earlier, last = sorted((tmp_path / "fit" / "refit").glob("round-*"))
+    shutil.rmtree(last)
+    written_ns = earlier.stat().st_mtime_ns
+    resumed = Trees(**STOPPING, refit=True, checkpoint=checkpoint).fit(X, Y)
+    assert last.exists()
+    assert earlier.stat().st_mtime_ns == written_ns  # A fit from the start would write it again.
+    np.testing.assert_array_equal(resumed.predict(X), whole.predict(X))
+
+
+def test_a_refit_does_not_hide_that_the_features_predict_nothing():
+    with pytest.warns(DataWarning, match="only the first round.*may not predict the target"):
+        Trees(**STOPPING, refit=True, learning_rate=1.0).fit(X, Y[::-1])
 
 
 def test_nothing_is_refitted_for_a_given_validation_set_or_many_samples(monkeypatch):
