@@ -19,11 +19,13 @@ from sklearn.utils.metadata_routing import process_routing
 from sklearn.utils.validation import validate_data
 
 from dask_dml._compat.sklearn import get_output_library
+from dask_dml._inputs.raw_input import read_stored_table
 from dask_dml._inputs.set_output import in_container, names_out
 from dask_dml._inputs.transformer_input import FrameInput, LazyInput, SummarizedInput
 from dask_dml._monitoring.stages import track_call
 from dask_dml._numerics.matrix.categorical import CategoricalBlock, expand_codes
 from dask_dml._numerics.matrix.sampling import choose_rows, rank_rows
+from dask_dml._partitions.collections.base_dataset import BaseDataset
 from dask_dml._partitions.collections.compute import snapshot_function
 from dask_dml._partitions.collections.conversion import is_frame, open_single_target
 from dask_dml._partitions.collections.dask_frames import (
@@ -50,7 +52,7 @@ from dask_dml._utils.objects import has_our_base, join_reprs, without_none
 from dask_dml._utils.pipelines import flatten_pipeline
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.preprocessing._base import LazyTransformer
-from dask_dml.preprocessing._input import open_input
+from dask_dml.preprocessing._input import open_dataset_of, open_input
 
 if TYPE_CHECKING:
     import dask.dataframe as dd
@@ -72,6 +74,8 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
     vectorizers and `TableVectorizer` are all fitted in a single pass over the data. Models such as
     `PCA` need additional passes, and so does each later step of a pipeline. The density that
     is compared with ``sparse_threshold`` is estimated from up to 1,000 random rows.
+
+    A dataset with categories, dates or text is treated like its table, ``dataset.to_frame()``.
 
     `dask_dml.preprocessing.OneHotEncoder` stores its output compactly, as integer category codes.
     If any transformer outputs such codes and none outputs a sparse matrix, the combined result also
@@ -113,6 +117,17 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
     @property
     def _needs_target(self) -> bool:  # type: ignore[override]
         return any(map(_needs_target, self._list_steps()))
+
+    def _name_training(self, X: object) -> object:
+        dataset = open_dataset_of(X)
+        if dataset is not None and _list_raw_only_columns(dataset):
+            return read_stored_table(dataset)
+        return super()._name_training(X)
+
+    def _takes_raw_table(self, dataset: BaseDataset) -> bool:
+        """Whether the training data had columns that are not among the dataset's features."""
+        fitted_columns = getattr(self, "feature_names_in_", ())
+        return not _list_raw_only_columns(dataset).isdisjoint(fitted_columns)
 
     def _uses_target(self, source: pd.DataFrame) -> bool:
         return any(_uses_target(branch, source) for _, branch in self._named_branches())
@@ -467,6 +482,13 @@ class _Branch(NamedTuple):
         meta = np.empty((0, n_features))
         converter = partial(_transform_part, self.transformer, self.is_scalar, meta)
         return BranchOutput(self.table.frame, snapshot_function(converter), meta)
+
+
+def _list_raw_only_columns(dataset: BaseDataset) -> set[str]:
+    """Return the columns of categories, dates and text, unless the rows belong to parties."""
+    if dataset.parties:
+        return set()
+    return {*dataset._raw_columns.encoded, *dataset.unencoded_columns}
 
 
 def _select_input(

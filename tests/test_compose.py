@@ -18,6 +18,7 @@ import dask_dml as dml
 from dask_dml import compose, impute, preprocessing
 from dask_dml._numerics.matrix.categorical import CategoricalBlock
 from dask_dml.errors import DataError, IncompatibleError
+from dask_dml.feature_extraction.text import CountVectorizer
 from dask_dml.linear_model import LinearRegression, LogisticRegression
 from dask_dml.model_selection import GridSearchCV
 
@@ -202,3 +203,30 @@ def test_columns_of_an_array_whose_order_varies_stay_paired(step):
     varying = table.map_blocks(lambda rows: np.random.default_rng().permutation(rows), dtype=float)
     model = make_pipeline(step, LinearRegression()).fit(varying[:, :2], varying[:, 2])
     assert model.score(features, target) > 0.999
+
+
+@pytest.mark.filterwarnings("ignore::dask_dml.errors.DataWarning")
+def test_a_store_is_treated_like_its_table(tmp_path):
+    words = np.array(["very good", "rather bad", "quite good"])[Y + VISITS["items"] % 2]
+    table = VISITS.assign(review=words + " visit " + VISITS.index.astype(str), target=Y)
+    dml.ingest(table, tmp_path / "visits.zarr", target="target", categorical=["country"])
+    dataset = dml.open_dataset(tmp_path / "visits.zarr")
+    assert dataset.unencoded_columns
+
+    def make_model():
+        columns = compose.make_column_transformer(
+            (preprocessing.OneHotEncoder(), ["country"]),
+            (make_pipeline(impute.SimpleImputer(), preprocessing.StandardScaler()), ["weight"]),
+            (CountVectorizer(min_df=5), "review"),
+        )
+        return make_pipeline(columns, LogisticRegression(tol=1e-14))
+
+    of_table = make_model().fit(table.drop(columns="target"), Y)
+    of_store = make_model().fit(dataset)
+    dml.save(of_store, tmp_path / "model.zarr")
+    expected = of_table.predict_proba(table)
+    for model in (of_table, of_store, dml.load_model(tmp_path / "model.zarr")):
+        for rows in (table, dataset, tmp_path / "visits.zarr"):
+            np.testing.assert_allclose(np.asarray(model.predict_proba(rows)), expected, atol=1e-5)
+    for rows in (dataset, tmp_path / "visits.zarr"):
+        assert dml.metrics.evaluate(of_store, rows)["accuracy"] == of_table.score(table, Y)

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 from sklearn.base import BaseEstimator
 
-from dask_dml._inputs.containers import container_of, open_container, table_of
+from dask_dml._inputs.containers import container_of, is_store, open_container, table_of
 from dask_dml._partitions.collections.base_dataset import BaseDataset
 from dask_dml._partitions.collections.raw_columns import RawColumns, drop_blank
 from dask_dml._partitions.values.dtypes import float_type
@@ -65,11 +65,13 @@ def read_like_training(
 
 def match_dataset(model: BaseEstimator, X: object) -> object:
     """Give a dataset the columns and categories of a model's training data, if it has them."""
+    if is_store(X) and not are_table_files(X):
+        X = open_container(X).dataset
     dataset = container_of(X).dataset
     if dataset is None:
         return X
     step = list_first_steps(model)[0]
-    if getattr(step, "_takes_raw_tables", False):
+    if hasattr(step, "_takes_raw_table") and step._takes_raw_table(dataset):
         return read_stored_table(dataset)
     fitted = get_raw_columns(model) or get_raw_columns(step)
     if (ownership := getattr(step, "_ownership", None)) is not None:

@@ -283,7 +283,6 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
 
     # Target means that ignore the model's weights are nearly always a mistake.
     __metadata_request__fit: ClassVar[dict[str, bool]] = {"sample_weight": True}
-    _takes_raw_tables: ClassVar[bool] = True  # see `match_dataset`
 
     def fit(self, X: Any, y: Any = None, sample_weight: Any = None) -> Self:
         """Choose and fit an encoder for each column of a table.
@@ -369,6 +368,10 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
             table, check = reconcile(table, notations, self._encoder, check)
         lengths = known_lengths(X) or get_lengths(X)
         return table_of(table).encode(self._encoder, check, lengths, get_dataset(X))
+
+    def _takes_raw_table(self, dataset: object) -> bool:
+        """See `match_dataset`."""
+        return True
 
     def _check_whole_frame(self, frame: Any) -> Any:
         """Compare a Dask DataFrame's columns with the training data, over all partitions at once.
