@@ -76,7 +76,8 @@ def _trace_branches(step: BaseEstimator, inputs: Sources) -> Sources:
     sources: Sources = {}
     for branch, transformer, columns in step.transformers_:
         span = step.output_indices_[branch]
-        if span.start == span.stop:
+        # Our own transformer has an array of positions if a branch makes numbers and codes.
+        if isinstance(span, slice) and span.start == span.stop:
             continue
         are_labels = isinstance(np.ravel(getattr(columns, "stop", columns))[0], str)
         selected = np.ravel((names.loc if are_labels else names.iloc)[columns]).tolist()

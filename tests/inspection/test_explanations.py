@@ -201,3 +201,13 @@ def test_features_of_a_column_transformer_go_to_their_own_columns(compose):
 def test_models_that_only_look_linear_are_refused(model, y):
     with pytest.raises(IncompatibleError, match="linear models of one target"):
         shap_values(model.fit(NUMBERS, y), NUMBERS)
+
+
+def test_a_branch_may_make_both_numbers_and_category_codes():
+    columns = dml.compose.make_column_transformer(
+        (TableVectorizer(), ["km", "shop"]), (StandardScaler(), ["shop.size"])
+    )
+    pipeline = make_pipeline(columns, Ridge()).fit(X, AMOUNT)
+    assert not isinstance(columns.output_indices_["tablevectorizer"], slice)
+    values = shap_values(pipeline, X)
+    np.testing.assert_allclose(values.sum(axis=1), pipeline.predict(X), atol=1e-5)
