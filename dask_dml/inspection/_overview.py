@@ -174,6 +174,8 @@ def describe_column(column: ColumnData, target: Target | None) -> ColumnOverview
         groups = _list_commonest(overview, counts.nlargest(_N_COMMONEST) / n_counted, column.sample)
     else:
         groups = _draw_histogram(overview, column)
+    if column.raw.is_duration:
+        overview.summary = f"seconds: {overview.summary}"
     if target is not None and column.name != target.label.name:
         n_bars = len(overview.labels)
         groups = np.where(column.sample.isna(), n_bars, groups)

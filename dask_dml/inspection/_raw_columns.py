@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Literal, NamedTuple
 
@@ -65,6 +65,7 @@ class RawColumn:
     zone: str | None = None
     days: ColumnStatistics = field(default_factory=ColumnStatistics)  # since 1970
     sampled_days: Array = field(default_factory=lambda: np.empty(0))
+    is_duration: bool = False  # Its numbers are then seconds.
 
     @property
     def family(self) -> str:
@@ -127,7 +128,10 @@ def read_raw_table(table: Table, samples_rows: bool) -> TableContents:
     column_names(frame)  # raises on duplicate column names
     summary = summarize_table(frame, SummaryOptions(samples_rows=samples_rows))
     choices = choose_encoders(summary, _OPTIONS)
-    columns = {choice.column: _describe(choice, summary) for choice in choices}
+    columns = {
+        choice.column: replace(_describe(choice, summary), is_duration=dtype.kind == "m")
+        for choice, dtype in zip(choices, frame.dtypes, strict=True)
+    }
     kinds = {name: (column.family, column.form) for name, column in columns.items()}
     numbers = table.map_partitions(partial(_as_numbers, kinds), summary.partitions)
     if summary.sampled_rows is None:

@@ -143,3 +143,8 @@ def test_the_last_time_that_a_database_has_does_not_overflow():
     ends = np.array(["2024-01-01", "9999-12-31T23:59:59.999999"] * 10, "M8[us]")
     overview = dml.profile(pd.DataFrame({"valid_to": ends})).overview
     assert overview.loc["valid_to", "values"].startswith("2024-01-01 to ")
+
+
+def test_durations_have_a_unit():
+    overview = dml.profile(pd.DataFrame({"wait": pd.to_timedelta([1, 2, 3, 4], "min")})).overview
+    assert overview.loc["wait", "values"].startswith("seconds: 60 to 240")
