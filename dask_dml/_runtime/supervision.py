@@ -25,7 +25,8 @@ from dask_dml.errors import ClusterError
 P = ParamSpec("P")
 T = TypeVar("T")
 
-# The faults of an estimator's latest fit, by its `id`, since it need not be hashable.
+# The faults of an estimator's latest fit, by its `id`, since it need not be hashable. As an
+# attribute, they would be saved and hashed, so that a lost worker would change the fitted step.
 _faults_by_step: dict[int, list[RecordedFault]] = {}
 
 
