@@ -71,8 +71,8 @@ class RawBlock(NamedTuple):
     """
 
     X: Any
-    y: Any
-    sample_weight: NDArray[np.generic] | None
+    y: Any = None
+    sample_weight: NDArray[np.generic] | None = None
 
 
 # A loader loads one block. It is picklable, so it can run on the machine that needs the block.
@@ -311,10 +311,7 @@ def load_column_blocks(loaders: Sequence[BlockLoader], target_part: int) -> RawB
 
 def make_raw_block(values: Sequence[Any]) -> RawBlock:
     """Build a block from (X,), (X, y) or (X, y, sample_weight), with NaN for masked values."""
-    fields = dict.fromkeys(RawBlock._fields)  # Those without a value stay None.
-    for name, value in zip(RawBlock._fields, values, strict=False):
-        fields[name] = fill_masked(value, name)
-    return RawBlock(**fields)
+    return RawBlock(*map(fill_masked, values, RawBlock._fields))
 
 
 @dataclass(frozen=True, eq=False)
