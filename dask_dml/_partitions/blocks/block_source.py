@@ -541,11 +541,8 @@ class DaskSource:
         chunk_loaders = self.chunk_loaders()
         if self.columns.has_whole_rows:
             return [slice_loader(chunk_loaders[cut.chunk], cut) for cut in self.chunk_slices]
-        loaders: list[BlockLoader] = []
-        for block in range(len(self._chunk_lengths)):
-            column_loaders = [chunk_loaders[number] for number in self.columns.in_block(block)]
-            loaders.append(partial(load_column_blocks, column_loaders, self.target_part))
-        return loaders
+        by_block = iter_batches(chunk_loaders, self.columns.n_parts)
+        return [partial(load_column_blocks, loaders, self.target_part) for loaders in by_block]
 
     def chunk_loaders(self) -> list[BlockLoader]:
         """Return one loader for each chunk, with only the tasks that the chunk needs."""
