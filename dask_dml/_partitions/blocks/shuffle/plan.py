@@ -172,15 +172,11 @@ def stack_blocks(blocks: Sequence[RawBlock]) -> RawBlock:
     """Join blocks one below the other."""
     if len(blocks) == 1:
         return blocks[0]
-    X, y, weights = zip(*blocks, strict=True)
+    by_field = zip(*blocks, strict=True)
     try:
-        return RawBlock(_stack_unless_none(X), _stack_unless_none(y), _stack_unless_none(weights))
+        return RawBlock._make(None if parts[0] is None else stack_rows(parts) for parts in by_field)
     except (TypeError, ValueError, AttributeError) as error:
         raise DataError(
             f"the chunks of X or y cannot be joined to shuffle their rows ({error}): give all "
             "chunks the same columns and format"
         ) from error
-
-
-def _stack_unless_none(parts: Sequence[Any]) -> Any:
-    return None if parts[0] is None else stack_rows(parts)
