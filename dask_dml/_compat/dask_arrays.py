@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import cache
+from typing import TypeVar
 
 import dask.array as da
 
@@ -13,7 +14,14 @@ with internals_of("dask"):
     from dask.array.slicing import replace_ellipsis
 
 
-__all__ = ["keep_when_persisting", "replace_ellipsis"]
+__all__ = ["keep_when_persisting", "recast", "replace_ellipsis"]
+
+ArrayT = TypeVar("ArrayT", bound=da.Array)
+
+
+def recast(array: da.Array, cls: type[ArrayT]) -> ArrayT:
+    """Return the same lazy values as a new instance of ``cls``, without further attributes."""
+    return cls(array.dask, array.name, array.chunks, meta=array._meta)
 
 
 @cache

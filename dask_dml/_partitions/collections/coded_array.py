@@ -11,6 +11,7 @@ from dask.array.core import finalize
 from dask.array.dispatch import concatenate_lookup
 from scipy.sparse import hstack, issparse
 
+from dask_dml._compat.dask_arrays import recast
 from dask_dml._numerics.matrix.categorical import CategoricalBlock
 from dask_dml._numerics.matrix.operations import (
     as_csr,
@@ -36,7 +37,7 @@ class CodedArray(da.Array):
         """Return X as an instance of this class, unless it has no groups of one-hot features."""
         if not group_sizes:
             return X
-        coded = cls(X.dask, X.name, X.chunks, meta=X._meta)
+        coded = recast(X, cls)
         vars(coded).update(vars(X), group_sizes=group_sizes)
         return coded
 

@@ -18,6 +18,7 @@ from dask.base import is_dask_collection
 from dask.delayed import Delayed, delayed
 from numpy.typing import NDArray
 
+from dask_dml._compat.dask_arrays import recast
 from dask_dml._compat.xarray import is_unread
 from dask_dml._numerics.matrix.categorical import CategoricalBlock, CodedMatrix, unwrap_coded_matrix
 from dask_dml._numerics.matrix.operations import BlockMatrix, as_dense
@@ -99,7 +100,7 @@ def unwrap_array(values: Any, argument: str) -> Any:
         return values
     if isinstance(values, EncodedRows) and values.name != values.encoded_name:
         # The array was modified in place, so it can no longer be rebuilt from its source DataFrame.
-        modified = LazyRows(values.dask, values.name, values.chunks, meta=values._meta)
+        modified = recast(values, LazyRows)
         return fill_masked_chunks(modified, argument)
     if isinstance(values, np.ndarray | da.Array):
         return values

@@ -22,7 +22,7 @@ from dask.utils import funcname, key_split
 from numpy.typing import DTypeLike, NDArray
 from scipy.sparse import hstack, vstack
 
-from dask_dml._compat.dask_arrays import keep_when_persisting
+from dask_dml._compat.dask_arrays import keep_when_persisting, recast
 from dask_dml._faults.scope import using_cluster
 from dask_dml._numerics.matrix.categorical import CodedMatrix, codes_of
 from dask_dml._numerics.matrix.operations import BlockMatrix, as_dense, stack_rows
@@ -327,7 +327,7 @@ def map_row_blocks(
         meta=np.empty((0,) * len(output_axes), dtype=dtype),
     )
     if isinstance(X, LazyRows) and known_lengths(X) is None:
-        return LazyRows(mapped.dask, mapped.name, mapped.chunks, meta=mapped._meta)
+        return recast(mapped, LazyRows)
     return mapped
 
 
@@ -347,7 +347,7 @@ def with_origin(array: da.Array, columns: Any, dataset: object) -> da.Array:
     reorder the rows, and which gives the array a new name. A `CodedArray` stays one.
     """
     keep_when_persisting(*_ORIGIN)
-    plain = da.Array(array.dask, array.name, array.chunks, meta=array._meta)
+    plain = recast(array, da.Array)
     if any(isinstance(name, str) for name in columns[:1]):
         vars(plain)["columns"] = columns
     if dataset is not None:

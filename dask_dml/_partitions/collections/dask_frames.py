@@ -20,6 +20,7 @@ from dask.highlevelgraph import HighLevelGraph
 from dask.typing import Graph, Key
 from numpy.typing import DTypeLike, NDArray
 
+from dask_dml._compat.dask_arrays import recast
 from dask_dml._numerics.matrix.categorical import CodedMatrix, coded_row_nbytes
 from dask_dml._numerics.matrix.operations import BlockMatrix, as_dense, empty_csr, is_csr
 from dask_dml._partitions.collections.base_dataset import BaseDataset
@@ -240,7 +241,7 @@ class EncodedRows(LazyRows):
         if encoding.group_sizes:
             meta = CodedMatrix((0, blocks.shape[1]), dtype=blocks.dtype)
             blocks = blocks.map_blocks(CodedMatrix, dtype=blocks.dtype, meta=meta)
-        rows = cls(blocks.dask, blocks.name, blocks.chunks, meta=blocks._meta)
+        rows = recast(blocks, cls)
         rows.encoding = encoding
         rows.encoded_name = rows.name  # A change in place renames the array, which reveals it.
         return rows
@@ -308,7 +309,7 @@ class EncodedRows(LazyRows):
 
         def restore(graph: Graph, *others: object, **options: object) -> EncodedRows:
             blocks = rebuild(graph, *others, **options)
-            rows = EncodedRows(blocks.dask, blocks.name, blocks.chunks, meta=blocks._meta)
+            rows = recast(blocks, EncodedRows)
             rows.encoding = self.encoding
             rows.is_persisted = True
             # An array counts as modified in place if its two names differ, which we preserve.

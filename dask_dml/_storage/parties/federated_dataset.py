@@ -16,6 +16,7 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 from scipy.sparse import issparse
 
+from dask_dml._compat.dask_arrays import recast
 from dask_dml._numerics.matrix.categorical import coded_row_nbytes
 from dask_dml._numerics.matrix.operations import as_dense, stack_columns
 from dask_dml._partitions.blocks.parties.access import MIN_GROUP_ROWS, amounts_error, are_amounts
@@ -704,7 +705,7 @@ class PartyColumn(da.Array):
         """Wrap an array with the dataset's row chunks, and return anything else as it is."""
         if not (isinstance(values, da.Array) and values.chunks[:1] == (dataset.grid.row_chunks,)):
             return values
-        column = cls(values.dask, values.name, values.chunks, meta=values._meta)
+        column = recast(values, cls)
         column.dataset = dataset
         return column
 
