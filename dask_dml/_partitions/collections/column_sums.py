@@ -6,12 +6,11 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial, reduce
-from typing import Any, ClassVar, cast
+from typing import Any, ClassVar
 
 import dask.array as da
 import numpy as np
 from dask.base import tokenize
-from dask.highlevelgraph import HighLevelGraph
 from dask.task_spec import Task, TaskRef
 from dask.typing import Key
 from numpy.typing import DTypeLike, NDArray
@@ -21,6 +20,7 @@ from dask_dml._partitions.collections.chunking import BLOCK_BYTES, split_rows
 from dask_dml._partitions.collections.compute import REDUCTION_FAN_IN, TaskGraph, reduce_in_tree
 from dask_dml._partitions.collections.conversion import check_finite
 from dask_dml._partitions.collections.dask_arrays import (
+    array_of_tasks,
     has_column_chunks,
     known_lengths,
     map_row_blocks,
@@ -115,10 +115,8 @@ class ColumnSum:
             for i in range(X.numblocks[0])
             for position, j in enumerate(non_empty)
         }
-        graph = HighLevelGraph.from_collections(name, tasks, dependencies=cast(Any, [X]))
         chunks = (X.chunks[0], (self.n_sums,) * len(non_empty))
-        contributions: da.Array = da.Array(graph, name, chunks, dtype=np.float64)
-        return contributions
+        return array_of_tasks(name, tasks, [X], chunks, dtype=np.float64)
 
     def add(
         self, contributions: Sequence[da.Array], dtype: DTypeLike, across: Sequence[int]
@@ -145,8 +143,8 @@ class ColumnSum:
             total = reduce_in_tree(add, terms, self._choose_fan_in(n_rows))
             key: Key = (name, i, *column_index)
             sums.tasks[key] = Task(key, self.finish, total)
-        graph = HighLevelGraph.from_collections(name, sums.tasks, sums.sources)
-        return da.Array(graph, name, (row_chunks, *column_chunks), dtype=dtype)
+        chunks = (row_chunks, *column_chunks)
+        return array_of_tasks(name, sums.tasks, sums.sources, chunks, dtype=dtype)
 
     def _choose_fan_in(self, n_rows: float) -> int:
         """Return how many contributions one task adds up. ``n_rows`` is NaN if it is unknown."""

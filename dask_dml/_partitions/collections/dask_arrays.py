@@ -389,8 +389,21 @@ def join_chunks(
     tasks: Any = {
         (name, *index): (converter, part.key) for index, part in zip(indices, parts, strict=True)
     }
-    graph = HighLevelGraph.from_collections(name, tasks, dependencies=parts)
-    return da.Array(graph, name, chunks, meta=meta)
+    return array_of_tasks(name, tasks, parts, chunks, meta=meta)
+
+
+def array_of_tasks(
+    name: str,
+    tasks: Mapping[Any, Any],
+    sources: Sequence[Any],
+    chunks: Sequence[Sequence[float]],
+    *,
+    meta: object = None,
+    dtype: DTypeLike | None = None,
+) -> da.Array:
+    """Build an array from ``tasks``, which may refer to the Dask collections in ``sources``."""
+    graph = HighLevelGraph.from_collections(name, tasks, sources)
+    return da.Array(graph, name, chunks, dtype=dtype, meta=meta)
 
 
 def select_item(

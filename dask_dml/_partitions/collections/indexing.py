@@ -7,14 +7,13 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any, NamedTuple, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, Self, TypeVar
 
 import dask.array as da
 import numpy as np
 from dask.base import is_dask_collection, tokenize
 from dask.core import flatten
 from dask.delayed import delayed
-from dask.highlevelgraph import HighLevelGraph
 from dask.task_spec import Task, TaskRef
 from dask.typing import Key
 from numpy.typing import ArrayLike, NDArray
@@ -24,7 +23,11 @@ from dask_dml._partitions.collections.base_dataset import BaseDataset
 from dask_dml._partitions.collections.chunking import BlockGrid, split_evenly
 from dask_dml._partitions.collections.coded_array import CodedArray, get_group_sizes
 from dask_dml._partitions.collections.conversion import lazy_arrays
-from dask_dml._partitions.collections.dask_arrays import with_known_chunks, with_whole_samples
+from dask_dml._partitions.collections.dask_arrays import (
+    array_of_tasks,
+    with_known_chunks,
+    with_whole_samples,
+)
 from dask_dml._partitions.collections.dask_frames import (
     DaskFrame,
     FramePartitions,
@@ -184,8 +187,7 @@ def _gather(
     for i, (block_indices, selections, order) in enumerate(locations):
         needed_keys = [source_keys[index] for index in block_indices]
         tasks[name, i, *column_index] = (_gather_rows, needed_keys, selections, order)
-    graph = HighLevelGraph.from_collections(name, tasks, dependencies=[cast(Any, array)])
-    taken = da.Array(graph, name, (row_chunks, *array.chunks[1:]), meta=array._meta)
+    taken = array_of_tasks(name, tasks, [array], (row_chunks, *array.chunks[1:]), meta=array._meta)
     return CodedArray.wrap(taken, get_group_sizes(array))
 
 
@@ -472,9 +474,8 @@ def _take_from_chunks(array: Any, positions: Any) -> da.Array:
         key = (name, i, *others)
         block = TaskRef((array.name, kept[i], *others))
         tasks[key] = Task(key, take_rows, block, TaskRef((positions.name, kept[i])))
-    graph = HighLevelGraph.from_collections(name, tasks, [array, positions])
-    row_chunks = tuple(lengths[i] for i in kept)
-    return da.Array(graph, name, (row_chunks, *array.chunks[1:]), meta=array._meta)
+    chunks = (tuple(lengths[i] for i in kept), *array.chunks[1:])
+    return array_of_tasks(name, tasks, [array, positions], chunks, meta=array._meta)
 
 
 def _rechunk(data: Any, row_chunks: tuple[int, ...]) -> Any:

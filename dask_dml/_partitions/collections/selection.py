@@ -17,11 +17,11 @@ from typing import Any, TypeVar
 import dask.array as da
 import numpy as np
 from dask.base import tokenize
-from dask.highlevelgraph import HighLevelGraph
 from dask.task_spec import DataNode, Task, TaskRef
 from numpy.typing import ArrayLike, DTypeLike, NDArray
 
 from dask_dml._partitions.collections.compute import compute_tasks
+from dask_dml._partitions.collections.dask_arrays import array_of_tasks
 from dask_dml._utils.batches import chunk_edges, split_by_lengths
 from dask_dml._utils.hashing import hash_value
 from dask_dml.errors import DataError
@@ -81,9 +81,8 @@ def _map_chunks(
         (name, i): Task((name, i), function, *(TaskRef((array.name, i)) for array in arrays))
         for i, function in zip(range(len(lengths)), functions, strict=False)
     }
-    graph = HighLevelGraph.from_collections(name, tasks, arrays)
-    is_local = all(column.is_local for column in columns)
-    return ChunkedColumn(da.Array(graph, name, (tuple(lengths),), dtype=object), is_local)
+    mapped = array_of_tasks(name, tasks, arrays, (tuple(lengths),), dtype=object)
+    return ChunkedColumn(mapped, is_local=all(column.is_local for column in columns))
 
 
 @dataclass(frozen=True, eq=False)

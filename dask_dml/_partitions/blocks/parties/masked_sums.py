@@ -5,18 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial, reduce
 from itertools import product
-from typing import Any, cast
+from typing import Any
 
 import dask.array as da
 import numpy as np
 from dask.base import tokenize
-from dask.highlevelgraph import HighLevelGraph
 from dask.task_spec import Task, TaskRef
-from dask.typing import DaskCollection
 from numpy.typing import NDArray
 
 from dask_dml._partitions.blocks.parties.region_key import RegionKey, draw_region_keys
 from dask_dml._partitions.blocks.parties.results import PartyArray, Placement
+from dask_dml._partitions.collections.dask_arrays import array_of_tasks
 from dask_dml._utils.typing import Array
 
 
@@ -62,5 +61,4 @@ def _map_with_keys(
         output: Task(output, partial(function, keys[i]), *(TaskRef((a.name, i, 0)) for a in arrays))
         for i, output in enumerate(product([name], *map(range, like.numblocks)))
     }
-    graph = HighLevelGraph.from_collections(name, tasks, cast("Sequence[DaskCollection]", arrays))
-    return da.Array(graph, name, like.chunks, meta=like._meta)
+    return array_of_tasks(name, tasks, arrays, like.chunks, meta=like._meta)
