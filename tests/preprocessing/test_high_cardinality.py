@@ -99,13 +99,13 @@ def test_folds_depend_on_neither_partitions_nor_order(batch_bytes, monkeypatch):
 @pytest.fixture
 def n_factorized_rows(monkeypatch):
     n_factorized_rows = []
-    encode_names = dtypes._encode_names
+    encode_names = dtypes.encode_text
 
     def count_and_encode(text):
         n_factorized_rows.append(len(text))
         return encode_names(text)
 
-    monkeypatch.setattr(dtypes, "_encode_names", count_and_encode)
+    monkeypatch.setattr(dtypes, "encode_text", count_and_encode)
     return n_factorized_rows
 
 

@@ -27,7 +27,7 @@ from dask_dml._compat.pandas import column_arrays
 from dask_dml._numerics.matrix.operations import Csr, as_dense
 from dask_dml._partitions.values import parse_text
 from dask_dml._partitions.values.dates import Times
-from dask_dml._partitions.values.parse_text import BOOLEANS, ISO, NumberFormat
+from dask_dml._partitions.values.parse_text import BOOLEANS, ISO, NumberFormat, encode_text
 from dask_dml._utils.objects import get_library
 from dask_dml.errors import DataError
 
@@ -769,14 +769,14 @@ def read_categories(column: pd.Series[Any]) -> tuple[NDArray[np.int32], pa.Large
     import pyarrow as pa
 
     if isinstance(column.array, pd.arrays.ArrowStringArray):
-        return _encode_names(column.array.__arrow_array__())
+        return encode_text(column.array.__arrow_array__())
     if is_dictionary(column.dtype):
         chunks = cast(Any, column.array).__arrow_array__().chunks
         if len(chunks) == 1 and chunks[0].type == pa.dictionary(pa.int32(), pa.string()):
             # These are codes and names already, unless some names are unused, null or repeated.
             own = chunks[0].indices.fill_null(-1).to_numpy()
             own, used = _drop_unused(own, chunks[0].dictionary)
-            _, names = _encode_names(pa.chunked_array([used.cast(pa.large_string())]))
+            _, names = encode_text(used.cast(pa.large_string()))
             if len(names) == len(used):
                 return own.astype(np.int32, copy=False), names
     codes, categories = factorize(column)
@@ -786,18 +786,9 @@ def read_categories(column: pd.Series[Any]) -> tuple[NDArray[np.int32], pa.Large
     names = as_text(categories).cast(pa.large_string())
     # Among other types, several categories can have the same name, such as 1 and "1".
     if categories.inferred_type not in ("string", "integer") or names.null_count:
-        code_of_category, names = _encode_names(pa.chunked_array([names]))
+        code_of_category, names = encode_text(names)
         codes = np.append(code_of_category, -1).take(codes)
     return codes.astype(np.int32), names
-
-
-def _encode_names(text: pa.ChunkedArray) -> tuple[NDArray[np.int32], pa.LargeStringArray]:
-    """Return each string's index among the distinct strings (-1 if null), and those strings."""
-    if not len(text):  # pyarrow 24 cannot combine the chunks of an empty dictionary array.
-        return np.empty(0, np.int32), text.combine_chunks()
-    encoded = text.dictionary_encode().combine_chunks()
-    indices = encoded.indices.fill_null(-1) if encoded.null_count else encoded.indices
-    return indices.to_numpy(), encoded.dictionary
 
 
 def read_codes(

@@ -248,7 +248,7 @@ def summarize_text(text: pa.Array, rows: NDArray[np.int64] | None = None) -> Tex
     ``text`` may hold only the distinct values of a column. In that case, ``rows`` gives the number
     of rows in which each value occurs.
     """
-    codes, patterns = _dictionary_encode(_replace_digits(text))
+    codes, patterns = encode_text(_replace_digits(text))
     if rows is not None:
         codes = np.where(rows > 0, codes, -1)  # ignore unused categories
     summary = _count_patterns(text, codes, patterns, rows)
@@ -280,7 +280,7 @@ def _list_time_formats(patterns: Collection[str]) -> list[str]:
 
 def _count_patterns(
     text: pa.Array,
-    codes: NDArray[np.intp],
+    codes: NDArray[np.int32],
     patterns: pa.Array,
     rows_per_value: NDArray[np.int64] | None,
 ) -> TextSummary:
@@ -596,22 +596,26 @@ def _strip_time(text: str, form: str) -> str:
     return text.strip() if form == ISO else _SURPLUS.sub("", text.strip())
 
 
-def _factorize(text: pa.Array) -> tuple[NDArray[np.intp], list[str]]:
+def _factorize(text: pa.Array) -> tuple[NDArray[np.int32], list[str]]:
     """Return (codes, distinct values) like `pandas.factorize`; null rows get the code -1."""
-    codes, values = _dictionary_encode(text)
+    codes, values = encode_text(text)
     return codes, values.to_pylist()
 
 
-def _dictionary_encode(text: pa.Array) -> tuple[NDArray[np.intp], pa.Array]:
+def encode_text(text: pa.Array | pa.ChunkedArray) -> tuple[NDArray[np.int32], pa.Array]:
     """Return each string's index among the distinct strings (-1 if null), and those strings."""
+    import pyarrow as pa
+
+    if not len(text):  # pyarrow 24 cannot combine the chunks of an empty dictionary array.
+        return np.empty(0, np.int32), pa.nulls(0, text.type)
     encoded = text.dictionary_encode()
-    if hasattr(encoded, "combine_chunks"):
+    if isinstance(encoded, pa.ChunkedArray):
         encoded = encoded.combine_chunks()
-    codes = encoded.indices.fill_null(-1).to_numpy(zero_copy_only=False)
-    return codes.astype(np.intp), encoded.dictionary
+    indices = encoded.indices.fill_null(-1) if encoded.null_count else encoded.indices
+    return indices.to_numpy(), encoded.dictionary
 
 
-def _encode_patterns(text: pa.Array) -> tuple[NDArray[np.intp], list[str]]:
+def _encode_patterns(text: pa.Array) -> tuple[NDArray[np.int32], list[str]]:
     """Replace the digits of each string by 9, and factorize the resulting patterns.
 
     Returns a code for each row (-1 for null), and the list of distinct patterns that it indexes.
