@@ -13,9 +13,10 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeAlias
 from uuid import uuid4
 
-from distributed import Client, Worker, default_client, get_worker
+from distributed import Client, get_worker
 
 from dask_dml._compat.distributed import warn_clients
+from dask_dml._faults.client import current_client, is_in_task
 from dask_dml._utils.call_site import MAX_WARNING_CHARS, get_call_site, given_warnings
 from dask_dml._utils.objects import shorten_reprs, shorten_text, without_keys
 from dask_dml.errors import DataWarning
@@ -173,10 +174,11 @@ class _FindingsProxy:
         self, partition: int, n_partitions: int, n_rows: int, findings: Mapping[str, Any]
     ) -> None:
         """Send the findings to the client or, outside a worker, warn of them at once."""
-        if (worker := _current_worker()) is None:
-            warn_of_columns(self._describe([(n_rows, findings)]))
+        if is_in_task():
+            event = self._call_id, partition, n_partitions, n_rows, findings
+            get_worker().log_event(_TOPIC, event)
         else:
-            worker.log_event(_TOPIC, (self._call_id, partition, n_partitions, n_rows, findings))
+            warn_of_columns(self._describe([(n_rows, findings)]))
 
 
 def _reopen(call_id: str, describe: DescribeFindings) -> PartitionFindings | _FindingsProxy:
@@ -186,11 +188,8 @@ def _reopen(call_id: str, describe: DescribeFindings) -> PartitionFindings | _Fi
 
 def _subscribe() -> None:
     """Subscribe the current client to the events in which workers report data problems."""
-    try:
-        client = default_client()
-    except ValueError:
-        return
-    if client not in _subscribed_clients:
+    client = current_client()
+    if client is not None and client not in _subscribed_clients:
         _subscribed_clients.add(client)
         client.subscribe_topic(_TOPIC, _handle_event)
 
@@ -201,14 +200,6 @@ def _handle_event(event: tuple[float, Any]) -> None:
     collector = _collectors.get(call_id)
     if collector is not None:
         collector.add(partition, n_partitions, n_rows, findings)
-
-
-def _current_worker() -> Worker | None:
-    """Return the worker that is running the current task, or None outside a task."""
-    try:
-        return get_worker()
-    except ValueError:
-        return None
 
 
 def _warn_of_columns(
@@ -224,8 +215,8 @@ def _warn_of_columns(
 
 def _warn(message: str, caller: tuple[str, int]) -> None:
     message = shorten_text(message, MAX_WARNING_CHARS)
-    if (worker := _current_worker()) is None:
+    if is_in_task():
+        warn_clients(get_worker(), message, DataWarning)
+    else:
         # `warnings.warn` records every distinct message, which would leak memory in a web service.
         warnings.warn_explicit(message, DataWarning, *caller)
-        return
-    warn_clients(worker, message, DataWarning)
