@@ -49,9 +49,7 @@ def describe_columns(problems: Mapping[str, str], title: str) -> str:
     n_unlisted = len(lines) - _MAX_LISTED_COLUMNS
     if n_unlisted > 0:
         lines[_MAX_LISTED_COLUMNS:] = [f"and {n_unlisted:,} more columns"]
-    if title:
-        lines.insert(0, title)
-    return "\n".join(lines)
+    return "\n".join([title, *lines])
 
 
 def summarize_columns(problems: Mapping[str, str], title: str) -> str:
