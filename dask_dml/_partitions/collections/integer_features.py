@@ -13,7 +13,7 @@ from scipy.sparse import issparse
 from dask_dml._numerics.matrix.operations import as_dense
 from dask_dml._partitions.collections.compute import compute_tasks
 from dask_dml._partitions.collections.conversion import is_any_frame, is_frame
-from dask_dml._partitions.collections.dask_frames import check_partition_sizes, freeze_frames
+from dask_dml._partitions.collections.dask_frames import delayed_partitions
 from dask_dml._partitions.values.dtypes import R_MISSING_INTEGER
 from dask_dml.errors import DataError
 
@@ -55,13 +55,9 @@ def _choose_for_frame(frame: Any) -> IntegerType | None:
     # The values must be checked too: they may be missing, or too large for int64.
     if is_frame(frame):
         return dtype if _frame_fits(frame, dtype) else None
-    (frozen,) = freeze_frames(frame)
-    check_partition_sizes(frozen)
     check = delayed(_frame_fits, pure=False)
-    partitions_fit = compute_tasks(
-        [check(part, dtype) for part in frozen.to_delayed()], is_local=False
-    )
-    return dtype if all(partitions_fit) else None
+    tasks = [check(part, dtype) for part in delayed_partitions(frame)]
+    return dtype if all(compute_tasks(tasks, is_local=False)) else None
 
 
 def _frame_fits(frame: pd.DataFrame, dtype: IntegerType) -> bool:
