@@ -19,6 +19,7 @@ from dask_dml._numerics.matrix.categorical import NO_CATEGORY, CategoricalBlock
 from dask_dml._partitions.collections.coded_array import CodedArray
 from dask_dml._partitions.collections.dask_arrays import has_column_chunks, with_whole_samples
 from dask_dml._partitions.values.dtypes import category_name
+from dask_dml._utils.batches import consecutive_slices
 from dask_dml._utils.objects import index_by_value, shorten_reprs
 from dask_dml.errors import DataError
 
@@ -113,12 +114,8 @@ class RawColumns:
 
     def locate_features(self) -> dict[str, slice]:
         """Return the positions of each column's features."""
-        spans = {}
-        start = 0
-        for column in self.names:
-            spans[column] = slice(start, start + len(self.name_features(column)))
-            start = spans[column].stop
-        return spans
+        widths = (len(self.name_features(column)) for column in self.names)
+        return dict(zip(self.names, consecutive_slices(widths), strict=True))
 
     def get_code(self, column: str, value: Category) -> int:
         """Return the code of one value; see `get_codes`."""
