@@ -68,8 +68,7 @@ class DatasetView(BaseDataset):
     _table: RawTable
 
     def __post_init__(self) -> None:
-        sizes = tuple(map(len, self.categories.values()))
-        object.__setattr__(self, "_matrix", CodedArray.wrap(self._matrix, sizes))
+        object.__setattr__(self, "_matrix", self._raw_columns.mark_codes(self._matrix))
 
     def _with_columns(self, columns: RawColumns) -> Self:
         names = columns.feature_names

@@ -114,7 +114,7 @@ class RawTable:
 
 def _with_codes(X: da.Array, columns: RawColumns) -> tuple[da.Array, RawColumns]:
     """Return whole rows in which all categories are codes, even those of an old store."""
-    coded = replace(columns, one_hot={}, categorical=columns.encoded).select(columns.names)
+    coded = columns.with_codes()
     return rearrange(X, columns, coded), coded
 
 
