@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from itertools import pairwise
@@ -170,8 +170,7 @@ def take_chunked(rows: NDArray[np.int64], row_chunks: tuple[int, ...], array: da
 
 def cut_rows(array: da.Array, row_chunks: tuple[int, ...]) -> da.Array:
     """Like ``rechunk``, but for blocks of any type that `stack_rows` takes."""
-    edges = chunk_edges(array.chunks[0])
-    locations = (_locate_range(edges, *ends) for ends in pairwise(chunk_edges(row_chunks)))
+    locations = _locate_chunks(array.chunks[0], row_chunks)
     return _gather(array, locations, row_chunks, token=tokenize(array.name, row_chunks))
 
 
@@ -255,15 +254,15 @@ class RowLocations(NamedTuple):
 _NO_ROWS = RowLocations(blocks=[0], selections=[slice(0)], order=None)
 
 
-def _locate_range(edges: Sequence[int], start: int, stop: int) -> RowLocations:
-    """Locate consecutive rows in the blocks between ``edges``."""
-    if start == stop:
-        return _NO_ROWS
-    blocks = list(range(bisect_right(edges, start) - 1, bisect_left(edges, stop)))
-    selections: list[slice | NDArray[np.int32]] = [
-        slice(max(start - edges[block], 0), stop - edges[block]) for block in blocks
-    ]
-    return RowLocations(blocks, selections, order=None)
+def _locate_chunks(old_chunks: Sequence[int], new_chunks: Sequence[int]) -> Iterator[RowLocations]:
+    """Locate the rows of each new chunk in the old ones."""
+    edges = chunk_edges(old_chunks)
+    for start, stop in pairwise(chunk_edges(new_chunks)):
+        blocks = list(range(bisect_right(edges, start) - 1, bisect_left(edges, stop)))
+        selections: list[slice | NDArray[np.int32]] = [
+            slice(max(start - edges[block], 0), stop - edges[block]) for block in blocks
+        ]
+        yield _NO_ROWS if start == stop else RowLocations(blocks, selections, order=None)
 
 
 def locate_rows(rows: NDArray[np.int64], row_chunks: Sequence[int]) -> RowLocations:
@@ -484,9 +483,7 @@ def _rechunk(data: Any, row_chunks: tuple[int, ...]) -> Any:
     (frame,) = freeze_frames(data)
     if data.take.lengths == row_chunks:
         return frame
-    edges = chunk_edges(data.take.lengths)
-    locations = (_locate_range(edges, *ends) for ends in pairwise(chunk_edges(row_chunks)))
-    return _gather_across_partitions(frame, locations)
+    return _gather_across_partitions(frame, _locate_chunks(data.take.lengths, row_chunks))
 
 
 def open_column(values: Any, row_chunks: tuple[int, ...], argument: str) -> ChunkedColumn:
