@@ -93,7 +93,7 @@ class DatasetRows(DatasetView):
 
     def __getitem__(self, key: Any) -> DatasetRows:
         """Select a subset of these rows by position."""
-        return select_rows(self, select_indices(key, np.arange(self.n_rows)))
+        return select_rows(self, select_indices(key, self.n_rows))
 
 
 def select_rows(
@@ -189,13 +189,13 @@ def _gather(
     return CodedArray.wrap(taken, get_group_sizes(array))
 
 
-def select_indices(key: Any, rows: NDArray[np.int64]) -> NDArray[np.int64]:
-    """Return ``rows[key]`` as a 1-D array, where ``key`` is integers, a mask or a slice.
+def select_indices(key: Any, n_rows: int) -> NDArray[np.int64]:
+    """Return the positions that ``key`` selects, which is integers, a mask or a slice.
 
     If ``key`` is a tuple, as in ``X[rows, ...]``, only its first element is used.
     """
     row_key = key[0] if isinstance(key, tuple) else key
-    selected: NDArray[np.int64] = np.atleast_1d(rows[row_key])
+    selected: NDArray[np.int64] = np.atleast_1d(np.arange(n_rows)[row_key])
     return selected
 
 

@@ -145,7 +145,7 @@ class JoinedDataset(DatasetView):
                 f"only rows can be selected from {self!r}, which joins the stores of parties: "
                 "select columns with select([...])"
             )
-        rows = select_indices(key, np.arange(self.n_rows))
+        rows = select_indices(key, self.n_rows)
         if not len(rows):
             raise DataError(f"no rows of {self!r} are selected: select at least {MIN_GROUP_ROWS}")
         chunks = {name: self._choose_chunks(name, own) for name, own in self._divide(rows)}
@@ -712,7 +712,7 @@ class PartyColumn(da.Array):
     def __getitem__(self, key: Any) -> Any:
         if not isinstance(np.index_exp[key][0], np.ndarray):
             return super().__getitem__(key)
-        rows = select_indices(key, np.arange(len(self)))
+        rows = select_indices(key, len(self))
         chunks = starmap(self.dataset._choose_chunks, self.dataset._divide(rows))
         return take_chunked(rows, tuple(chain.from_iterable(chunks)), self)
 

@@ -240,7 +240,7 @@ class Dataset(BaseDataset):
 
     def __getitem__(self, key: Any) -> DatasetRows:
         """Select rows by position, as scikit-learn's cross-validation splitters do."""
-        return select_rows(self, select_indices(key, np.arange(self.n_rows)))
+        return select_rows(self, select_indices(key, self.n_rows))
 
     def _with_columns(self, columns: RawColumns) -> DatasetRows:
         # Columns are selected before their chunks are joined, so that the others are not read.
