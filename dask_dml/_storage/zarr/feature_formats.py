@@ -24,7 +24,6 @@ from typing import Any, ClassVar
 import dask.array as da
 import numpy as np
 import scipy.sparse
-from dask.utils import M
 from numpy.typing import NDArray
 
 from dask_dml._numerics.matrix.categorical import CategoricalBlock, coded_row_nbytes
@@ -37,6 +36,7 @@ from dask_dml._partitions.collections.chunking import (
     make_grid,
 )
 from dask_dml._partitions.collections.coded_array import CodedArray
+from dask_dml._partitions.collections.dask_arrays import densify
 from dask_dml._storage.zarr.store import (
     ArraySpec,
     Group,
@@ -479,6 +479,5 @@ class _SparseRows(da.Array):
     def __getattribute__(self, name: str) -> Any:
         """Take reductions, such as `sum`, from a dense version: Dask cannot reduce CSR blocks."""
         if name in _REDUCTIONS:
-            meta = np.empty((0, 0), self.dtype)
-            return getattr(self.map_blocks(M.toarray, dtype=self.dtype, meta=meta), name)
+            return getattr(densify(self), name)
         return super().__getattribute__(name)
