@@ -19,7 +19,7 @@ from dask_dml._partitions.collections.raw_columns import (
 )
 from dask_dml._partitions.values.dtypes import category_name
 from dask_dml._utils.call_site import warn_at_call_site
-from dask_dml._utils.objects import group_by, shorten_reprs
+from dask_dml._utils.objects import group_by, shorten_reprs, without_none
 from dask_dml.errors import DataError, DataWarning
 
 
@@ -76,7 +76,7 @@ def _unite(lists: Sequence[list[Category]]) -> list[Category]:
 
 def unite_classes(by_party: Mapping[str, NDArray[Any] | None]) -> NDArray[Any] | None:
     """Return the classes of all parties, and warn if they seem to be coded in different ways."""
-    known = {party: own for party, own in by_party.items() if own is not None}
+    known = without_none(by_party)
     if len(known) < len(by_party):
         return None
     classes: NDArray[Any] = np.unique(np.concatenate(list(known.values())))
