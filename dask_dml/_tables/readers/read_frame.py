@@ -239,17 +239,11 @@ def open_for_model(model: object, source: object, row_filter: RowFilter = ALL_RO
 def get_csv_options(model: Any) -> CsvOptions:
     """Return the CSV options that the first step of a fitted model recorded during training."""
     # Imported here because reading a table does not need scikit-learn, which is slow to import.
-    from dask_dml._utils.pipelines import get_wrapped
+    from dask_dml._utils.pipelines import iter_unwrapped_steps
 
-    if wrapped := get_wrapped(model):
-        return get_csv_options(wrapped[0])
-    if hasattr(model, "best_estimator_"):
-        return get_csv_options(model.best_estimator_)
-    if hasattr(model, "steps"):
-        steps = (step for _, step in model.steps if step not in (None, "passthrough"))
-        return get_csv_options(next(steps, None))
-    options: CsvOptions = model._csv_options() if hasattr(model, "_csv_options") else CsvOptions()
-    if (stored := getattr(model, "_raw_columns", None)) is None:
+    first = next(iter_unwrapped_steps(model))
+    options: CsvOptions = first._csv_options() if hasattr(first, "_csv_options") else CsvOptions()
+    if (stored := getattr(first, "_raw_columns", None)) is None:
         return options
     return CsvOptions(
         na_values=stored.na_values,
