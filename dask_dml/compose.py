@@ -204,10 +204,6 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
         another order than during the fit.
         """
         frame = table.as_frame().frame
-        column_names = frame.columns
-        if fitted:
-            frame = self._select(frame)
-            column_names = pd.Index(getattr(self, "feature_names_in_", column_names))
         entries = self._list_used(fitted)
         if not entries:
             raise DataError(
@@ -216,6 +212,7 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
             )
         positions_by_branch = self._transformer_to_input_indices
         used_positions = sorted({j for entry in entries for j in positions_by_branch[entry.name]})
+        column_names = self._match_columns(frame, used_positions) if fitted else frame.columns
         # All branches select from this frame, so that one read of a partition serves them all.
         shared = frame[list(column_names[used_positions])]
 
@@ -327,19 +324,14 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
         columns = pd.RangeIndex(len(names)) if layout == "sparse" else names
         return replace(table, frame=joined.frame).map(joined.converter, joined.meta, columns)
 
-    def _select(self, frame: Any) -> Any:
-        """Select the columns that the fitted transformers use; X may have them in any order."""
+    def _match_columns(self, frame: dd.DataFrame, used_positions: list[int]) -> pd.Index[Any]:
+        """Return the labels of the columns in the order of `fit`. Raise if a used one is absent."""
+        names: pd.Index[Any] = pd.Index(getattr(self, "feature_names_in_", frame.columns))
         if not hasattr(self, "feature_names_in_"):
             validate_data(self, frame._meta, reset=False, skip_check_array=True)
-            return frame
-        used = set()
-        for branch_name, transformer, _ in self.transformers_:
-            if transformer != "drop":
-                used.update(self.feature_names_in_[self._transformer_to_input_indices[branch_name]])
-        absent = sorted(used.difference(frame.columns))
-        if absent:
+        elif absent := sorted(set(names[used_positions]).difference(frame.columns)):
             raise DataError(f"columns are missing: X lacks {join_reprs(absent)}")
-        return frame[[name for name in frame.columns if name in used]]
+        return names
 
     def _choose_sparsity(self, Xs: Sequence[Any]) -> None:
         """Decide whether the output is sparse, by comparing its density with ``sparse_threshold``.
