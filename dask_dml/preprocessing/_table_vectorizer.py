@@ -100,6 +100,7 @@ from dask_dml._tables.readers.listing import list_files
 from dask_dml._tables.readers.read_frame import are_table_files, open_for_model, open_tables
 from dask_dml._utils.objects import join_reprs, shorten_list
 from dask_dml._utils.param_validation import (
+    Count,
     check_choice,
     check_parameters,
     with_parameters,
@@ -273,8 +274,8 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
     high_cardinality: Literal["target", "frequency", "one-hot", "drop"] = "target"
     target_type: Literal["auto", "binary", "multiclass", "continuous"] = "auto"
     fold_by: str | int | None = "auto"
-    min_frequency: int | None = None
-    max_categories: int = 1000
+    min_frequency: Count | None = None
+    max_categories: Count = 1000
     text: Literal["words", "drop", "hash"] = "words"
     for_trees: bool = False
     interactions: bool = False
@@ -593,8 +594,8 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
 
     def _make_encoder_options(self, n_rows: int) -> EncoderOptions:
         return EncoderOptions(
-            min_frequency=self.min_frequency or _choose_min_frequency(n_rows),
-            max_categories=self.max_categories,
+            min_frequency=int(self.min_frequency or _choose_min_frequency(n_rows)),
+            max_categories=int(self.max_categories),
             text=self.text,
             for_trees=self.for_trees,
             splines=self.splines or self.interactions,
@@ -647,7 +648,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
                 if kind_of(column) != CATEGORY or column.dtype == object
             ],
             parsed=self._list_columns("number", NUMBERED_ID, *DATE_KINDS),
-            min_categories=max(2 * self.max_categories, SummaryOptions.min_categories),
+            min_categories=max(2 * int(self.max_categories), SummaryOptions.min_categories),
             n_groups=N_FOLDS,
             folds=guess_folds(source, self._fold_by, self._list_columns("drop")),
             max_classes=_MAX_CLASSES[self.target_type],
@@ -696,9 +697,6 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         self.n_features_in_ = len(choices)
 
     def _check_arguments(self) -> None:
-        if self.min_frequency is not None:
-            _check_count("min_frequency", self.min_frequency)
-        _check_count("max_categories", self.max_categories)
         check_parameters(self)
         self._check_encodings()
         if self.for_trees and (self.interactions or self.splines):
@@ -736,11 +734,6 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         super()._restore(state)
         if pairs is not None:
             self._set_choices(self._choices, pairs)
-
-
-def _check_count(name: str, value: Any) -> None:
-    if not (isinstance(value, int | np.integer) and value >= 1):
-        raise ValueError(f"TableVectorizer({name}=...) must be an integer >= 1, got {value!r}")
 
 
 def _check_columns(argument: str, names: Iterable[str], columns: Collection[str]) -> None:
