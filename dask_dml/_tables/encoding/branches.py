@@ -75,7 +75,7 @@ class BranchOutput:
 
 
 def _weigh(weight: float, block: Any) -> Any:
-    return (block.toarray() if isinstance(block, CategoricalBlock) else block) * weight
+    return block * weight
 
 
 def has_non_numeric_values(block: object) -> bool:

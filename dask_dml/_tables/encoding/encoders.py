@@ -704,11 +704,6 @@ class NamedBlock(CategoricalBlock):
             return self.numbers
         return CategoricalBlock(self.numbers, self.codes, self.sizes)
 
-    def __mul__(self, factor: float) -> NDArray[Any]:
-        """Scale the features; scikit-learn calls this to apply ``transformer_weights``."""
-        scaled: NDArray[Any] = self.toarray() * factor
-        return scaled
-
     def __getitem__(self, key: Any) -> Any:
         """Index the block; a selection of rows keeps the feature names."""
         # scikit-learn selects rows with ``X[rows, ...]``.
