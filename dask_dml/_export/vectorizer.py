@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Sequence
-from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -165,7 +164,7 @@ def translate_raw_columns(step: BaseEstimator, features: StepFeatures) -> StepFe
         if not isinstance(encoder, CategoryEncoder):
             numbers.append(float32(as_number(column)) if is_float32 else as_number(column))
         elif encoder.is_dense:
-            code = _encode_category(replace(encoder, is_dense=False), column)
+            code = _encode_category(encoder, column)
             one_hot = [equals(code, k) for k in range(len(encoder.categories))]
             if raw.has_nan_blanks:
                 one_hot = [if_equal(code, NAN_CODE, np.nan, each) for each in one_hot]
@@ -198,7 +197,7 @@ def _refuse_bytes(column: str, categories: Sequence[str], schema: ColumnSchema) 
 
 def _encode_category(encoder: CategoryEncoder, feature: Feature) -> Expression:
     spellings = list_spellings(encoder._codes_by_spelling)
-    return map_categories(feature, spellings, partial(_get_codes, encoder))
+    return map_categories(feature, spellings, encoder.read)
 
 
 def _encode_high_cardinality(
@@ -252,13 +251,6 @@ def _get_values(table: CategoryTable, feature_index: int, categories: list[Any])
     positions = [table.locate_value(value) for value in categories]
     values = table.values[0]  # Only the table for the training rows has more than this one fold.
     return [float(value) for value in values[positions, feature_index]]
-
-
-def _get_codes(encoder: CategoryEncoder, values: list[Any]) -> list[float]:
-    codes = np.empty((len(values), 1), np.int32)
-    no_numbers = np.empty(0)
-    encoder.encode(values, no_numbers, codes)  # This fills in `codes`.
-    return list(map(float, codes[:, 0]))
 
 
 def _encode_pair(pair: Pair, codes: Sequence[Expression]) -> Expression:

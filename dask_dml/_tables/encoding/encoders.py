@@ -298,9 +298,13 @@ class CategoryEncoder:
     def _missing_code(self) -> int:
         return self._codes.get(MISSING, self._other_code)
 
-    def encode(self, values: Categories, numbers: Numbers, codes: Codes) -> RowMask:
+    def read(self, values: Categories) -> Codes:
+        """Return the code of each value."""
         read = partial(read_codes, values) if isinstance(values, list) else values.read_codes
-        row_codes = read(self._codes_by_spelling, self._other_code, self._missing_code)
+        return read(self._codes_by_spelling, self._other_code, self._missing_code)
+
+    def encode(self, values: Categories, numbers: Numbers, codes: Codes) -> RowMask:
+        row_codes = self.read(values)
         if self.is_dense:
             numbers[:] = as_one_hot(row_codes, len(self.categories))
         else:
