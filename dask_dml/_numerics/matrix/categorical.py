@@ -248,6 +248,12 @@ def expand_codes(X: Any) -> Any:
     return X.to_csr() if isinstance(X, CategoricalBlock) else X
 
 
+def empty_codes(n_columns: int, sizes: tuple[int, ...], dtype: DTypeLike) -> CategoricalBlock:
+    """Return a block with zero rows, whose ``n_columns`` include the one-hot columns."""
+    numbers = np.empty((0, n_columns - sum(sizes)), dtype)
+    return CategoricalBlock(numbers, np.empty((0, len(sizes)), np.int32), sizes)
+
+
 def coded_row_nbytes(dtype: DTypeLike, n_numbers: int, n_groups: int) -> int:
     """Return the bytes per row of a `CategoricalBlock`.
 

@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy.sparse import issparse
 
-from dask_dml._numerics.matrix.categorical import CategoricalBlock
+from dask_dml._numerics.matrix.categorical import CategoricalBlock, empty_codes
 from dask_dml._numerics.matrix.operations import BlockMatrix, empty_csr
 from dask_dml._partitions.collections.raw_columns import RawColumns, drop_blank, rearrange
 from dask_dml._partitions.values.dtypes import as_text, is_dictionary
@@ -122,8 +122,7 @@ def _make_empty_block(X: da.Array, columns: RawColumns) -> Any:
     if issparse(X._meta):
         return empty_csr(X.shape[1], X.dtype)
     sizes = tuple(map(len, columns.categorical.values()))
-    numbers = np.empty((0, X.shape[1] - sum(sizes)), X.dtype)
-    return CategoricalBlock(numbers, np.empty((0, len(sizes)), np.int32), sizes)
+    return empty_codes(X.shape[1], sizes, X.dtype)
 
 
 def _locate_chunk(block_info: Mapping[None, Any]) -> range:

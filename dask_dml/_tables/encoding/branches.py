@@ -13,7 +13,7 @@ from dask.delayed import Delayed, delayed
 from numpy.typing import DTypeLike, NDArray
 from scipy.sparse import csr_matrix, hstack
 
-from dask_dml._numerics.matrix.categorical import CategoricalBlock
+from dask_dml._numerics.matrix.categorical import CategoricalBlock, empty_codes
 from dask_dml._numerics.matrix.operations import BlockMatrix, Csr, as_dense, stack_columns
 from dask_dml._partitions.collections.conversion import read_local_features
 from dask_dml._partitions.collections.dask_frames import (
@@ -61,8 +61,7 @@ class BranchOutput:
         # An empty block shows the type of the output: dense, category codes or sparse.
         meta = partitions_of(encoding, "X").meta
         if sizes := encoding.group_sizes:
-            numbers = np.empty((0, meta.shape[1] - sum(sizes)), meta.dtype)
-            meta = CategoricalBlock(numbers, np.empty((0, len(sizes)), np.int32), sizes)
+            meta = empty_codes(meta.shape[1], sizes, meta.dtype)
         return cls(encoding.frame, encoding.converter, meta)
 
     def weighted(self, weight: float | None) -> BranchOutput:

@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 
 from dask_dml._compat.pandas import column_arrays
 from dask_dml._compat.sklearn import check_categorical_features
-from dask_dml._numerics.matrix.categorical import CategoricalBlock
+from dask_dml._numerics.matrix.categorical import CategoricalBlock, empty_codes
 from dask_dml._numerics.matrix.operations import BlockMatrix
 from dask_dml._partitions.blocks.block_source import DaskSource, Source
 from dask_dml._partitions.collections.base_dataset import BaseDataset
@@ -117,10 +117,7 @@ def get_table_meta(X: Any) -> Any:
     if not categories:
         return X
     sizes = tuple(map(len, categories.values()))
-    n_numeric = X.n_columns - sum(sizes)  # `n_columns` counts each category as a column.
-    numbers = np.empty((0, n_numeric))
-    codes = np.empty((0, len(sizes)), np.int32)
-    return as_table(CategoricalBlock(numbers, codes, sizes), X.feature_names, list(categories))
+    return as_table(empty_codes(X.n_columns, sizes, np.float64), X.feature_names, list(categories))
 
 
 def _get_categories(X: object) -> Mapping[str, Sequence[Any]]:
