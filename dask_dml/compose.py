@@ -44,7 +44,7 @@ from dask_dml._tables.encoding.branches import (
     stack_frames,
 )
 from dask_dml._tables.encoding.encoders import NamedBlock
-from dask_dml._tables.encoding.summarize import Summarizer, finish
+from dask_dml._tables.encoding.summarize import Summarizer
 from dask_dml._tables.readers.file_schema import CsvOptions
 from dask_dml._tables.readers.read_frame import get_csv_options
 from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
@@ -523,7 +523,7 @@ class _SharedSummary:
     def finish(self) -> _SharedSummary:
         """Do any work that the branches' summaries put off while they were being added up."""
         return replace(
-            self, branches={name: finish(total) for name, total in self.branches.items()}
+            self, branches={name: total.finish() for name, total in self.branches.items()}
         )
 
     def __add__(self, other: _SharedSummary) -> _SharedSummary:

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from itertools import groupby
 from operator import length_hint
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias, runtime_checkable
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 import numpy as np
 import pandas as pd
@@ -69,6 +69,7 @@ if TYPE_CHECKING:
     import dask.dataframe as dd
 
 # ``summarize(partition, number, y=...)`` returns a summary that can be added to the next one.
+# The sum has a method ``finish``.
 Summarizer: TypeAlias = Callable[..., Any]
 
 _BATCH_BYTES = 2**24
@@ -117,14 +118,9 @@ def sum_summaries(summaries: list[Delayed], is_local: bool = False) -> Any:
     return compute_tasks([delayed(finish, pure=False)(total)], is_local)[0]
 
 
-@runtime_checkable
-class _Unfinished(Protocol):
-    def finish(self) -> object: ...
-
-
-def finish(total: object) -> object:
-    """Do the work that a sum of summaries has put off, if any."""
-    return total.finish() if isinstance(total, _Unfinished) else total
+def finish(total: Any) -> object:
+    """Do the work that a sum of summaries has put off."""
+    return total.finish()
 
 
 def drop_incomplete(part: pd.DataFrame) -> pd.DataFrame:
