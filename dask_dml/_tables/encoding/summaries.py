@@ -9,7 +9,7 @@ row. The module `summarize` computes the summaries.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import NamedTuple
@@ -420,12 +420,6 @@ class TableSummary:
         if len(text_rows):
             times[text_rows] = read_times(text.to_pandas(), non_numeric.zone, form)
         return times
-
-
-def join_targets(targets: Sequence[NDArray[np.generic]]) -> NDArray[np.generic]:
-    """Concatenate targets, without the empty ones, which may have any dtype."""
-    non_empty = [target for target in targets if len(target)]
-    return np.concatenate(non_empty or targets)
 
 
 def compute_count_limit(categories: CategoryCounts, options: SummaryOptions) -> int:

@@ -55,9 +55,8 @@ from dask_dml._tables.encoding.summaries import (
     TableSummary,
     draw_rows,
     evict_rare_categories,
-    join_targets,
 )
-from dask_dml._tables.encoding.target_sums import TargetSums
+from dask_dml._tables.encoding.target_sums import TargetSums, join_targets
 from dask_dml._utils.arrays import take_optional
 from dask_dml._utils.batches import consecutive_slices
 from dask_dml._utils.objects import join_reprs

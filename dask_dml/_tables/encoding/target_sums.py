@@ -6,6 +6,7 @@ are kept for each group. A fold is a union of groups, so one pass gives the enco
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, Literal
@@ -130,9 +131,7 @@ class TargetSums:
         if self.labels is None or other.labels is None:
             shift = self.shift if self.labels is None else other.shift
             return self._as_continuous(shift), other._as_continuous(shift)
-        # An empty array may have any dtype, which must not affect that of the labels.
-        non_empty = [labels for labels in (self.labels, other.labels) if len(labels)]
-        _, labels = pd.factorize(np.concatenate(non_empty or [self.labels]), sort=True)
+        _, labels = pd.factorize(join_targets([self.labels, other.labels]), sort=True)
         if _are_classes(labels, self.max_classes):
             return self._with_labels(labels), other._with_labels(labels)
         # Together they have too many distinct numbers for classes.
@@ -207,6 +206,12 @@ class TargetSums:
             np.array([fold.mean for fold in folds]),
             np.array([fold.scatter for fold in folds]),
         )
+
+
+def join_targets(targets: Sequence[NDArray[Any]]) -> NDArray[Any]:
+    """Concatenate targets, without the empty ones, which may have any dtype."""
+    non_empty = [target for target in targets if len(target)]
+    return np.concatenate(non_empty or targets[:1])
 
 
 def _are_classes(values: NDArray[Any], max_classes: int) -> bool:
