@@ -132,8 +132,7 @@ def is_too_wide(X: object, step: BaseEstimator) -> TypeGuard[da.Array]:
 
 
 def _open_array(X: da.Array, rows: Rows) -> ArrayInput:
-    if X.ndim != 2:
-        raise DataError(f"Expected 2D array, got {X.ndim}D array instead: reshape X")
+    n_features = count_features(rows)  # raises unless X is a matrix
     if rows.group_sizes:
         X = densify(X)
     if not isinstance(X._meta, np.ndarray):
@@ -143,7 +142,7 @@ def _open_array(X: da.Array, rows: Rows) -> ArrayInput:
             "convert them with X.map_blocks(lambda rows: rows.toarray())"
         )
     # Every task carries the labels, and a range takes no space.
-    columns = pd.Index(rows.names or range(X.shape[1]))
+    columns = pd.Index(rows.names or range(n_features))
     return ArrayInput(with_whole_samples(X), columns, lengths=known_lengths(X), dataset=rows.origin)
 
 
