@@ -179,7 +179,7 @@ def _add_word_means(
 def _do_rare_words_agree(words: CategoryCounts, means: TargetMeans) -> bool:
     """Whether the rarest of the words that span folds give their rows' target away."""
     assert words.target is not None
-    by_fold = words.target.compute_fold_moments(means.labels[0], N_FOLDS)
+    by_fold = words.target.compute_fold_moments(means.labels[0])
     spanning = np.flatnonzero(np.count_nonzero(by_fold.weight[:, : len(words)], axis=0) > 1)
     rarest = spanning[np.argsort(words.counts[spanning], kind="stable")[:_N_RAREST_WORDS]]
     sums = words.target.take(rarest)
@@ -194,7 +194,7 @@ def _do_words_add(texts: CategoryCounts, means: TargetMeans) -> bool:
     assert texts.target is not None
     tested = np.arange(min(len(texts), _MAX_TESTED_TEXTS))  # Their order, by key, is random.
     sums = texts.target.take(tested)
-    folds, positions = np.nonzero(sums.compute_fold_moments(means.labels[0], N_FOLDS).weight)
+    folds, positions = np.nonzero(sums.compute_fold_moments(means.labels[0]).weight)
     # A word of only one text, such as a house number, merely repeats that text's own mean.
     in_texts = count_words(replace(texts, counts=np.ones_like(texts.counts)), tested)
     # The default method of NumPy 2.0 can overflow on keys above 2**63.

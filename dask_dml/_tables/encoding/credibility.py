@@ -61,10 +61,10 @@ def estimate_credibility(
     repeated = sums.take(np.flatnonzero(n_rows > 1))
     n_rows = n_rows[n_rows > 1]
     totals = repeated.compute_moments(label)
-    by_fold = repeated.compute_fold_moments(label, N_FOLDS)
+    by_fold = repeated.compute_fold_moments(label)
     weights = by_fold.weight
     # Each fold is centered, since targets drift in time.
-    deviations = by_fold.mean - pooled.compute_fold_moments(label, N_FOLDS).mean
+    deviations = by_fold.mean - pooled.compute_fold_moments(label).mean
 
     # A sparse product does not wake the threads of BLAS, which would then spin.
     pairs = csr_array(mark_independent_pairs(folds))
@@ -115,7 +115,7 @@ def estimate_credibility(
 
 def _standardize_folds(sums: TargetSums, label: object) -> tuple[Array, Array]:
     """Return each category's weight and standardized mean, in the shape (N_FOLDS, n_categories)."""
-    by_fold = sums.compute_fold_moments(label, N_FOLDS)
+    by_fold = sums.compute_fold_moments(label)
     weights = by_fold.weight
     centers = np.sum(weights * by_fold.mean, axis=1) / positive_or_one(weights.sum(axis=1))
     variance = pool_all(by_fold).variance

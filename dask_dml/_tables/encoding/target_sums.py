@@ -20,6 +20,7 @@ from dask_dml._numerics.matrix.operations import Csr
 from dask_dml._numerics.matrix.statistics import Moments
 from dask_dml._partitions.values.category_keys import Keys
 from dask_dml._partitions.values.dtypes import plain_values
+from dask_dml._tables.encoding.folds import N_FOLDS
 from dask_dml._tables.encoding.frame_reader import FrameReader
 from dask_dml._utils.arrays import positive_or_one
 from dask_dml._utils.typing import Array
@@ -197,9 +198,9 @@ class TargetSums:
         scatter = np.maximum(squares - sums * means, 0.0)
         return Moments(n_rows, means + shift, scatter)
 
-    def compute_fold_moments(self, label: object, n_folds: int) -> Moments:
-        """Return the moments within each fold, in the shape (n_folds, n_sets)."""
-        masks = (~select_training_groups(fold, n_folds) for fold in range(n_folds))
+    def compute_fold_moments(self, label: object) -> Moments:
+        """Return the moments within each fold, in the shape (`N_FOLDS`, n_sets)."""
+        masks = (~select_training_groups(fold, N_FOLDS) for fold in range(N_FOLDS))
         folds = [self.compute_moments(label, mask) for mask in masks]
         return Moments(
             np.array([fold.weight for fold in folds]),
