@@ -49,7 +49,7 @@ from dask_dml._tables.readers.file_schema import CsvOptions
 from dask_dml._tables.readers.read_frame import get_csv_options
 from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml._utils.objects import has_our_base, join_reprs, without_none
-from dask_dml._utils.pipelines import flatten_pipeline
+from dask_dml._utils.pipelines import flatten_pipeline, is_identity
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.preprocessing._base import LazyTransformer
 from dask_dml.preprocessing._input import open_dataset_of, open_input
@@ -580,10 +580,7 @@ def _summarize(
 
 def _passes_through(transformer: BaseEstimator) -> bool:
     """Whether every step is a `FunctionTransformer` without a function, and so does nothing."""
-    return all(
-        type(step) is FunctionTransformer and not step.func
-        for step in flatten_pipeline(transformer)
-    )
+    return all(map(is_identity, flatten_pipeline(transformer)))
 
 
 def _is_nested(transformer: BaseEstimator) -> bool:

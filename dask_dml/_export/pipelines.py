@@ -38,11 +38,17 @@ from dask_dml._export.expressions import (
 )
 from dask_dml._export.features import CannotExportError, InputColumn, RawTable, StepFeatures
 from dask_dml._export.models import one_versus_rest, translate_model
-from dask_dml._export.transformers import blaming, is_identity, transform
+from dask_dml._export.transformers import blaming, transform
 from dask_dml._export.vectorizer import translate_raw_columns
 from dask_dml._inputs.raw_input import get_raw_columns
 from dask_dml._partitions.values.names import default_names
-from dask_dml._utils.pipelines import check_can_predict, flatten_pipeline, get_wrapped, iter_steps
+from dask_dml._utils.pipelines import (
+    check_can_predict,
+    flatten_pipeline,
+    get_wrapped,
+    is_identity,
+    iter_steps,
+)
 from dask_dml.metrics._outputs import get_threshold_and_label
 from dask_dml.wrappers import ParallelPostFit
 

@@ -17,7 +17,6 @@ import numpy as np
 import pandas as pd
 from numpy.typing import ArrayLike, NDArray
 from sklearn.base import BaseEstimator
-from sklearn.preprocessing import FunctionTransformer
 
 from dask_dml import decomposition, feature_selection, preprocessing
 from dask_dml._compat.sklearn import with_default_output
@@ -50,7 +49,7 @@ from dask_dml._numerics.matrix.categorical import NO_CATEGORY, CategoricalBlock
 from dask_dml._numerics.matrix.operations import Csr
 from dask_dml._partitions.values.dtypes import with_float_aliases
 from dask_dml._utils.objects import get_library
-from dask_dml._utils.pipelines import flatten_pipeline
+from dask_dml._utils.pipelines import flatten_pipeline, is_identity
 from dask_dml.compose import ColumnTransformer
 from dask_dml.errors import IncompatibleError
 from dask_dml.impute import SimpleImputer
@@ -72,11 +71,6 @@ def blaming(step: BaseEstimator) -> Iterator[None]:
         if library != "dask_dml":
             name = f"{library}'s {name}"
         raise IncompatibleError(f"{name} cannot be exported: {error}") from None
-
-
-def is_identity(step: BaseEstimator) -> bool:
-    """Whether a step passes its input through."""
-    return type(step) is FunctionTransformer and step.func is None
 
 
 def transform(step: BaseEstimator, features: StepFeatures) -> StepFeatures:

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from sklearn.base import BaseEstimator
 from sklearn.pipeline import Pipeline
+from sklearn.preprocessing import FunctionTransformer
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._utils.lazy_import import get_imported_class
@@ -95,6 +96,11 @@ def flatten_pipeline(estimator: BaseEstimator) -> list[BaseEstimator]:
     if isinstance(estimator, Pipeline):
         return [step for _, child in estimator.steps for step in flatten_pipeline(child)]
     return [] if estimator is None or isinstance(estimator, str) else [estimator]
+
+
+def is_identity(step: BaseEstimator) -> bool:
+    """Whether a step passes its input through."""
+    return type(step) is FunctionTransformer and step.func is None
 
 
 def list_running_steps() -> list[BaseEstimator]:
