@@ -19,13 +19,13 @@ from numpy.typing import NDArray
 from dask_dml._compat.pandas import column_arrays
 from dask_dml._compat.sklearn import check_categorical_features
 from dask_dml._numerics.matrix.categorical import CategoricalBlock, empty_codes
-from dask_dml._numerics.matrix.operations import BlockMatrix
 from dask_dml._partitions.blocks.block_source import DaskSource, Source
 from dask_dml._partitions.collections.base_dataset import BaseDataset
 from dask_dml._partitions.collections.chunking import BlockGrid
 from dask_dml._partitions.collections.compute import snapshot_function
 from dask_dml._partitions.collections.conversion import is_any_frame, is_frame
 from dask_dml._partitions.collections.dask_frames import (
+    compose_converters,
     get_dataset,
     get_meta,
     is_dask_frame,
@@ -299,14 +299,9 @@ class FrameCategories:
         encoded_meta = self.encode(meta)
         dtypes = list(encoded_meta.dtypes)
         to_block = partial(frame_block, dtype=float_type(dtypes), is_sparse=is_sparse(dtypes))
-        convert = snapshot_function(partial(self._encode_partition, to_block))
+        convert = snapshot_function(compose_converters(self.encode, to_block))
         X = da.map_blocks(call, convert, source.parts[0], meta=to_block(encoded_meta))
         return replace(source, parts=(X,), row_nbytes=None)
-
-    def _encode_partition(
-        self, to_block: Callable[[pd.DataFrame], BlockMatrix], part: pd.DataFrame
-    ) -> BlockMatrix:
-        return to_block(self.encode(part))
 
     def encode_few_rows(self, X: Any) -> NDArray[np.float64] | None:
         """Like `encode`, but without the overhead of pandas.
