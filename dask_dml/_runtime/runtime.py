@@ -1,4 +1,4 @@
-"""`Runtime`, which configures where and how a fit runs. The event classes are re-exported here."""
+"""`Runtime`, which configures where and how a fit runs."""
 
 from __future__ import annotations
 
@@ -17,7 +17,6 @@ from dask_dml._distributed.first_read import Inspect, LoadedSource, load_source
 from dask_dml._distributed.load_balancer import USUAL_ROUNDS
 from dask_dml._engine.executor import Executor
 from dask_dml._engine.local_executor import LocalExecutor
-from dask_dml._engine.loop import Event, FitEnded, FitStarted, RoundEnded, StageStarted
 from dask_dml._faults.client import current_client, is_in_task, require_synchronous
 from dask_dml._faults.policy import FaultPolicy, annotations_of
 from dask_dml._faults.scope import current_policy, is_local_call
@@ -35,8 +34,6 @@ from dask_dml.errors import IncompatibleError
 
 if TYPE_CHECKING:  # Workers import this module, and do without scikit-learn.
     from sklearn.base import BaseEstimator
-
-__all__ = ["Event", "FitEnded", "FitStarted", "RoundEnded", "Runtime", "StageStarted"]
 
 
 class Arrange(Enum):
