@@ -12,6 +12,7 @@ import dask.array as da
 from distributed.comm import get_address_host, parse_address
 
 from dask_dml._compat.distributed import WorkerState
+from dask_dml._utils.param_validation import wrong_argument
 from dask_dml.errors import IncompatibleError
 
 
@@ -106,15 +107,15 @@ class FaultPolicy:
     def __post_init__(self) -> None:
         for name in ("monitor", "restart"):
             if not isinstance(getattr(self, name), bool):
-                raise TypeError(self._format_error(name, "True or False"))
+                raise wrong_argument(self, name, "True or False", TypeError)
         for name in ("pause_s", "confirm_s", "unreachable_s", "wait_for_workers_s"):
             self._check_number(name, above=0.0)
         self._check_number("loss_probability", above=0.0, at_most=1.0)
         self._check_number("speculation_factor", above=1.0)
         if isinstance(self.audit, bool) or not isinstance(self.audit, int | float):
-            raise TypeError(self._format_error("audit", "a number from 0 to 1"))
+            raise wrong_argument(self, "audit", "a number from 0 to 1", TypeError)
         if not 0.0 <= self.audit <= 1.0:
-            raise ValueError(self._format_error("audit", "from 0 (no audits) to 1 (every answer)"))
+            raise wrong_argument(self, "audit", "from 0 (no audits) to 1 (every answer)")
         self._check_integer("retries", minimum=0)
         self._check_integer("poison_deaths", minimum=1)
         self._check_integer("replicas", minimum=1)
@@ -125,29 +126,26 @@ class FaultPolicy:
                 "is merely unreachable: make confirm_s the smaller one"
             )
         if self.predictor is not None and not hasattr(self.predictor, "probabilities"):
-            raise TypeError(
-                self._format_error("predictor", "a model with a method `probabilities`")
+            raise wrong_argument(
+                self, "predictor", "a model with a method `probabilities`", TypeError
             )
 
     def _check_integer(self, name: str, minimum: int) -> None:
         value = getattr(self, name)
         if isinstance(value, bool) or not isinstance(value, int):
-            raise TypeError(self._format_error(name, "an integer"))
+            raise wrong_argument(self, name, "an integer", TypeError)
         if value < minimum:
-            raise ValueError(self._format_error(name, f"at least {minimum}"))
+            raise wrong_argument(self, name, f"at least {minimum}")
 
     def _check_number(self, name: str, above: float, at_most: float = math.inf) -> None:
         value = getattr(self, name)
         if isinstance(value, bool) or not isinstance(value, int | float):
-            raise TypeError(self._format_error(name, "a number"))
+            raise wrong_argument(self, name, "a number", TypeError)
         if not (math.isfinite(value) and above < value <= at_most):
             expected = f"finite, above {above:g}"
             if math.isfinite(at_most):
                 expected += f" and at most {at_most:g}"
-            raise ValueError(self._format_error(name, expected))
-
-    def _format_error(self, name: str, expected: str) -> str:
-        return f"FaultPolicy({name}=...) must be {expected}, got {getattr(self, name)!r}"
+            raise wrong_argument(self, name, expected)
 
     @property
     def scheduler_silence_s(self) -> float:

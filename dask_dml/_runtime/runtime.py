@@ -143,9 +143,7 @@ class Runtime:
                 f"{type(self.faults).__name__}"
             )
         if not (isinstance(self.driver, str) and self.driver in ("auto", "client", "worker")):
-            raise ValueError(
-                f"Runtime(driver=...) must be 'auto', 'client' or 'worker', got {self.driver!r}"
-            )
+            raise wrong_argument(self, "driver", "'auto', 'client' or 'worker'")
         if self.driver == "worker" and self.client == "local":
             raise IncompatibleError(
                 "Runtime(driver='worker') runs the fit on a worker, but client='local' needs it in "
