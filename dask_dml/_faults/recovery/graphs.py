@@ -325,16 +325,23 @@ def _explain_poison(task_name: str, victims: list[str], out_of_memory: Mapping[s
     )
 
 
-def list_unfinished(tasks: Iterable[TaskState]) -> set[TaskState]:
-    """Return the unfinished ``tasks``, and all unfinished tasks that they wait for."""
-    unfinished: set[TaskState] = set()
+def _walk_back(
+    tasks: Iterable[TaskState], is_included: Callable[[TaskState], bool] = lambda task: True
+) -> set[TaskState]:
+    """Return tasks with their ancestors. The walk does not go past one that is not included."""
+    included: set[TaskState] = set()
     pending = list(tasks)
     while pending:
         task = pending.pop()
-        if task not in unfinished and task.state not in ("memory", "erred"):
-            unfinished.add(task)
+        if task not in included and is_included(task):
+            included.add(task)
             pending += task.dependencies
-    return unfinished
+    return included
+
+
+def list_unfinished(tasks: Iterable[TaskState]) -> set[TaskState]:
+    """Return the unfinished ``tasks``, and all unfinished tasks that they wait for."""
+    return _walk_back(tasks, lambda task: task.state not in ("memory", "erred"))
 
 
 def _list_wanted(scheduler: Scheduler, clients: Iterable[str]) -> list[TaskState]:
@@ -361,33 +368,17 @@ def is_shared(scheduler: Scheduler, worker: WorkerState, callers: Iterable[str] 
 
 def can_recompute_data(results: Iterable[TaskState], worker: WorkerState) -> bool:
     """Whether no scattered data would be needed in vain if a worker lost some results."""
-    seen: set[TaskState] = set()
-    pending = list(results)
-    while pending:
-        task = pending.pop()
-        if task in seen or (task.who_has or set()) - {worker}:
-            continue
-        if task.run_spec is None or task.has_lost_dependencies:
-            return False
-        seen.add(task)
-        pending += task.dependencies
-    return True
+    lost = _walk_back(results, lambda task: {worker}.issuperset(task.who_has or ()))
+    return not any(task.run_spec is None or task.has_lost_dependencies for task in lost)
 
 
 def collect_ancestors(scheduler: Scheduler, key: Key) -> dict[Key, object] | None:
     """Return a task and all its ancestors, or None if any of them is scattered data."""
-    graph: dict[Key, object] = {}
-    pending = [key]
-    while pending:
-        key = pending.pop()
-        if key in graph:
-            continue
-        task = scheduler.tasks.get(key)
-        if task is None or task.run_spec is None:
-            return None
-        graph[key] = task.run_spec
-        pending += [dependency.key for dependency in task.dependencies]
-    return graph
+    if key not in scheduler.tasks:
+        return None
+    tasks = _walk_back([scheduler.tasks[key]])
+    is_scattered = any(task.run_spec is None for task in tasks)
+    return None if is_scattered else {task.key: task.run_spec for task in tasks}
 
 
 def describe_task(task: TaskState) -> str:
