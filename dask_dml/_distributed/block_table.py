@@ -211,12 +211,10 @@ class BlockTable:
 
     def _choose_chunk_workers(self, column_blocks: Iterable[int]) -> dict[int, str]:
         """Map each chunk to the worker that is assigned the most column blocks from that chunk."""
-        workers_by_chunk: dict[int, list[str]] = {}
-        for column_block in column_blocks:
-            workers_by_chunk.setdefault(self.loaders.chunk_of(column_block), []).append(
-                self.placed[column_block]
-            )
-        return {chunk: statistics.mode(workers) for chunk, workers in workers_by_chunk.items()}
+        return {
+            chunk: statistics.mode(self.placed[number] for number in numbers)
+            for chunk, numbers in group_by(column_blocks, self.loaders.chunk_of).items()
+        }
 
     def _send(self, block: int, raw: RawBlock) -> Future[Any]:
         """Upload a local block as a task argument, so that Dask can restore it if it is lost."""

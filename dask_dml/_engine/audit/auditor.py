@@ -5,8 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
-from itertools import groupby, zip_longest
-from operator import attrgetter
+from itertools import chain, zip_longest
 from typing import NamedTuple, Protocol
 
 from dask_dml._engine.audit.receipts import Receipt
@@ -14,7 +13,8 @@ from dask_dml._engine.audit.rerun import Computation, Rerun, Sources, rerun, rer
 from dask_dml._engine.audit.schedule import Entry
 from dask_dml._engine.audit.verdict import QUORUM, NoVerdict, Verdict, reach_verdict
 from dask_dml._engine.miscalculation import MiscalculationError
-from dask_dml._utils.batches import iter_batches
+from dask_dml._utils.batches import group_neighbors, iter_batches
+from dask_dml._utils.objects import group_by
 
 # The driver's own process takes part under this name.
 DRIVER = "the driver"
@@ -135,25 +135,29 @@ class Auditor:
         A batch has one worker's entries for as many blocks as fit in `_BATCH_BYTES`. A wave has the
         next batch of each worker.
         """
-        get_worker_and_block = attrgetter("receipt.worker", "receipt.block")
         # Reruns can only add steps to a block, so its entries go from the fewest steps to the most.
         ordered = sorted(
-            entries, key=lambda entry: (get_worker_and_block(entry), len(entry.computation.steps))
+            entries,
+            key=lambda entry: (
+                entry.receipt.worker,
+                entry.receipt.block,
+                len(entry.computation.steps),
+            ),
         )
-        queues: dict[tuple[str, ...], list[list[Entry]]] = {}
-        for (worker, block), block_entries in groupby(ordered, get_worker_and_block):
-            # A worker may serve two parties, whose blocks need different auditors.
-            queue_key = (worker, *self._workers.list_workers(block))
-            batches = queues.setdefault(queue_key, [])
-            if not batches or self._would_overflow(batches[-1], block):
-                batches.append([])
-            batches[-1].extend(block_entries)
-        for wave in zip_longest(*queues.values()):
+        queues = group_by(ordered, self._list_involved)
+        for wave in zip_longest(*map(self._cut_batches, queues.values())):
             yield [batch for batch in wave if batch]
 
-    def _would_overflow(self, batch: Sequence[Entry], new_block: int) -> bool:
-        blocks = {new_block, *(entry.receipt.block for entry in batch)}
-        return sum(self._block_nbytes[block] for block in blocks) > _BATCH_BYTES
+    def _list_involved(self, entry: Entry) -> tuple[str, ...]:
+        # A worker may serve two parties, whose blocks need different auditors.
+        return entry.receipt.worker, *self._workers.list_workers(entry.receipt.block)
+
+    def _cut_batches(self, entries: Sequence[Entry]) -> Iterator[list[Entry]]:
+        by_block = group_by(entries, lambda entry: entry.receipt.block)
+        sizes_bytes = [self._block_nbytes[block] for block in by_block]
+        groups = list(by_block.values())
+        for batch in group_neighbors(sizes_bytes, _BATCH_BYTES):
+            yield list(chain.from_iterable(groups[batch]))
 
     def _list_auditors(self, receipt: Receipt) -> list[str]:
         """Return the workers that could audit a receipt, in order of preference.
