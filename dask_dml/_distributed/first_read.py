@@ -25,10 +25,9 @@ from dask.typing import Key
 from distributed import Client, futures_of
 
 from dask_dml._compat.distributed import allow_sending
-from dask_dml._distributed.loading import can_keep_inputs, split_graph
+from dask_dml._distributed.loading import annotations_of, can_keep_inputs, split_graph
 from dask_dml._distributed.worker_registry import avoiding_faulty_workers
 from dask_dml._engine.held_chunks import ChunkSpec, Fields, HeldChunk
-from dask_dml._faults.policy import annotations_of
 from dask_dml._faults.scope import using_cluster
 from dask_dml._numerics.matrix.operations import matrix_nbytes
 from dask_dml._partitions.blocks.block_source import (
@@ -104,8 +103,7 @@ def load_source(
     )
     with ExitStack() as resources:
         if is_separable and _can_hold(source, cache.client):
-            annotations = {} if source.is_on_cluster else annotations_of(source.arrays)
-            with dask.annotate(**annotations):
+            with dask.annotate(**annotations_of(source)):
                 arrays, keys = _bundle(arrays, chunks)
                 loaded = LoadedChunks({}, is_local=cache.client is None)
                 resources.callback(loaded.release)

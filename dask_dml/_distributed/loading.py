@@ -15,6 +15,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+import dask
 from dask.delayed import Delayed
 from dask.sizeof import sizeof
 from dask.task_spec import DataNode, GraphNode, Task, TaskRef
@@ -24,12 +25,15 @@ from distributed import get_worker
 from dask_dml._compat.distributed import convert_legacy_graph, dask_deserialize, dask_serialize
 from dask_dml._engine.held_chunks import BlockRequest, ChunkLostError, ChunkSpec, HeldChunk
 from dask_dml._engine.query import EVERYTHING
+from dask_dml._faults.policy import ANNOTATIONS
 from dask_dml._partitions.blocks.block_source import (
     WHOLE,
     BlockLoader,
     ChunkSlice,
+    DaskSource,
     GraphLoader,
     RawBlock,
+    Source,
     merge_graphs,
     needs_scheduler,
     slice_loader,
@@ -38,11 +42,37 @@ from dask_dml._partitions.blocks.parties.access import granting_access
 from dask_dml._partitions.blocks.parties.sealed import Sealed, unseal
 from dask_dml._partitions.collections.compute import INLINE_BYTES
 from dask_dml._utils.objects import without_none
+from dask_dml.errors import IncompatibleError
 
 # A chunk with more ancestors than this comes from a shuffle or a reduction, which needs a cluster.
 MAX_ANCESTORS = 64
 # Stands for a chunk's number, for the tasks that Dask runs itself.
 _DASK = -1
+
+
+def annotations_of(source: Source) -> dict[str, Any]:
+    """Collect the `dask.annotate` worker restrictions that a fit inherits from its data.
+
+    Returns keyword arguments for `dask.annotate`. An annotation is left out if it is also set by a
+    currently active `dask.annotate`, because the active value takes precedence. Data that is
+    already on the cluster passes on none.
+    """
+    if not isinstance(source, DaskSource) or source.is_on_cluster:
+        return {}
+    collected: dict[str, Any] = {}
+    unset_names = set(ANNOTATIONS) - dask.get_annotations().keys()
+    layers = [layer for array in source.arrays for layer in array.dask.layers.values()]
+    for layer in layers:
+        for name in unset_names.intersection(layer.annotations or ()):
+            value = layer.annotations[name]
+            first_value = collected.setdefault(name, value)
+            if first_value != value:
+                raise IncompatibleError(
+                    f"the data was made under dask.annotate({name}=...) with both "
+                    f"{first_value!r} and {value!r}, but a fit can use only one: put "
+                    "dask.annotate around fit, or pass X.persist() and y.persist()"
+                )
+    return collected
 
 
 def split_graph(

@@ -28,10 +28,11 @@ from dask.utils import parse_bytes
 from distributed import Client
 
 from dask_dml._compat.distributed import in_loop, runs_its_workers
+from dask_dml._distributed.loading import annotations_of
 from dask_dml._distributed.tasks import keep_value
 from dask_dml._distributed.worker_registry import WorkerRegistry
 from dask_dml._faults.client import current_client, is_in_task, wait_for_futures
-from dask_dml._faults.policy import Restriction, annotations_of
+from dask_dml._faults.policy import Restriction
 from dask_dml._faults.scope import using_cluster
 from dask_dml._faults.shortage import WORKER_WAIT_S
 from dask_dml._partitions.blocks.block_source import (
@@ -121,21 +122,13 @@ def load_into_this_process(source: Source) -> Source | None:
         return None
     if client is None or client.asynchronous or sum(source.block_nbytes) > limit_bytes:
         return None
-    if _has_chosen_workers(source):
+    has_chosen_workers = Restriction.current() != Restriction() or annotations_of(source)
+    if has_chosen_workers:
         return None
     if not isinstance(source, DaskSource):
         return source  # It is in this process already.
     with using_cluster(client):
         return _fetch_source(source, client)
-
-
-def _has_chosen_workers(source: Source) -> bool:
-    """Whether `dask.annotate` restricts the fit, or the tasks that compute its data."""
-    if Restriction.current() != Restriction():
-        return True
-    if isinstance(source, DaskSource) and not source.is_on_cluster:
-        return bool(annotations_of(source.arrays))
-    return False
 
 
 def _fetch_source(source: DaskSource, client: Client) -> Source | None:

@@ -10,8 +10,8 @@ from dask.utils import format_bytes
 from distributed import Client, futures_of, wait
 from distributed.comm import get_address_host
 
+from dask_dml._distributed.loading import annotations_of
 from dask_dml._distributed.worker_registry import WorkerRegistry, avoiding_faulty_workers
-from dask_dml._faults.policy import annotations_of
 from dask_dml._faults.scope import current_policy, using_cluster
 from dask_dml._numerics.matrix.operations import is_memory_mapped
 from dask_dml._partitions.blocks.block_source import ArraySource, DaskSource, Source, dask_source
@@ -63,7 +63,7 @@ def _shuffle_on_workers(
     """Shuffle lazy data in the workers' memory if it fits, and otherwise through their disks."""
     client = cache.client
     assert client is not None
-    annotations = annotations_of(source.arrays)
+    annotations = annotations_of(source)
     with dask.annotate(**annotations):
         workers = WorkerRegistry(client, current_policy().wait_for_workers_s)
         # Annotated data is not persisted, since the executor would no longer see its annotations.

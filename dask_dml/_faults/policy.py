@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, fields
 from typing import Any, Self
 
 import dask
-import dask.array as da
 from distributed.comm import get_address_host, parse_address
 
 from dask_dml._compat.distributed import WorkerState
@@ -237,25 +236,3 @@ class Restriction:
         host = "" if scheme == "inproc" else get_address_host(address)
         aliases = (address, location, host, str(worker.get("name", "")))
         return any(alias in self.workers for alias in aliases)
-
-
-def annotations_of(arrays: Iterable[da.Array]) -> dict[str, Any]:
-    """Collect the `dask.annotate` worker restrictions under which the arrays were created.
-
-    Returns keyword arguments for `dask.annotate`. An annotation is left out if it is also set by a
-    currently active `dask.annotate`, because the active value takes precedence.
-    """
-    collected: dict[str, Any] = {}
-    unset_names = set(ANNOTATIONS) - dask.get_annotations().keys()
-    layers = [layer for array in arrays for layer in array.dask.layers.values()]
-    for layer in layers:
-        for name in unset_names.intersection(layer.annotations or ()):
-            value = layer.annotations[name]
-            first_value = collected.setdefault(name, value)
-            if first_value != value:
-                raise IncompatibleError(
-                    f"the data was made under dask.annotate({name}=...) with both "
-                    f"{first_value!r} and {value!r}, but a fit can use only one: put "
-                    "dask.annotate around fit, or pass X.persist() and y.persist()"
-                )
-    return collected

@@ -15,10 +15,11 @@ from distributed import Client, secede
 from dask_dml._compat.distributed import fetch_workers
 from dask_dml._distributed.first_read import Inspect, LoadedSource, load_source
 from dask_dml._distributed.load_balancer import USUAL_ROUNDS
+from dask_dml._distributed.loading import annotations_of
 from dask_dml._engine.executor import Executor
 from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._faults.client import current_client, is_in_task, require_synchronous
-from dask_dml._faults.policy import FaultPolicy, annotations_of
+from dask_dml._faults.policy import FaultPolicy
 from dask_dml._faults.scope import current_policy, is_local_call
 from dask_dml._partitions.blocks.block_source import DaskSource, Source, merge_column_blocks
 from dask_dml._partitions.blocks.cache.fit_cache import FitCache
@@ -230,15 +231,11 @@ class Runtime:
                 f"but this fit keeps the columns of X in {source.columns.n_parts} parts: set "
                 "audit=0 or, unless they belong to parties, join them with X.rechunk({1: -1})"
             )
-        # The fit inherits the Dask annotations of its input, unless that is already on the cluster.
-        lazy_arrays = (
-            source.arrays if isinstance(source, DaskSource) and not source.is_on_cluster else ()
-        )
         # Imported lazily: this loads a quarter of the package, which local fits do not need.
         from dask_dml._distributed.audit.executor import AuditedExecutor
         from dask_dml._distributed.executor import ClusterExecutor
 
-        with dask.annotate(**annotations_of(lazy_arrays)):
+        with dask.annotate(**annotations_of(source)):
             executor = ClusterExecutor(
                 client, source, run_id, self.faults, expected_rounds=expected_rounds, cache=cache
             )
