@@ -10,7 +10,6 @@ The data may also be partitioned vertically into *column parts*, for example one
 
 from __future__ import annotations
 
-import math
 import statistics
 from collections import Counter
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
@@ -120,7 +119,7 @@ class BlockTable:
     def _check_upload_fits(self) -> None:
         """Refuse local data that is too large: Dask keeps the tasks that upload it in memory."""
         limits_bytes = self._context.workers.memory_limits().values()
-        room_bytes = sum(MemoryBudget(limit or math.inf).resident_bytes for limit in limits_bytes)
+        room_bytes = sum(MemoryBudget(limit).resident_bytes for limit in limits_bytes)
         nbytes = sum(self.placement.layout.block_nbytes)
         if nbytes > room_bytes:
             raise ClusterError(

@@ -388,8 +388,8 @@ class WorkerSpeeds:
         self,
         threads: Mapping[str, int],
         placed: Mapping[int, str],
-        max_shards: int = MAX_SHARDS,
-        memory_bytes: Mapping[str, int] | None = None,
+        max_shards: int,
+        memory_bytes: Mapping[str, float],
     ) -> dict[str, int]:
         """Choose into how many shards (tasks) to divide each worker's blocks.
 
@@ -404,10 +404,8 @@ class WorkerSpeeds:
             if threads.get(worker, 1) == 1:
                 busy_s = load_bytes / self._speed.get(worker, math.inf)
                 n_for_duration = min(round(busy_s / _SHARD_S), max_shards)
-            limit_bytes = memory_bytes.get(worker) if memory_bytes else None
-            n_for_memory = (
-                math.ceil(load_bytes / (_SHARD_MEMORY * limit_bytes)) if limit_bytes else 1
-            )
+            limit_bytes = memory_bytes.get(worker, math.inf)
+            n_for_memory = math.ceil(load_bytes / (_SHARD_MEMORY * limit_bytes))
             counts[worker] = max(n_for_duration, n_for_memory, 1)
         return counts
 

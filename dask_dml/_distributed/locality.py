@@ -241,5 +241,4 @@ def describe_fleet(client: Client | None, patience_s: float = WORKER_WAIT_S) -> 
     if client is None:
         return Fleet(n_workers=1, memory_bytes=float(free_memory_bytes()))
     workers = WorkerRegistry(client, patience_s)
-    limits = [float(limit) for limit in workers.memory_limits().values() if limit]
-    return Fleet(len(workers.threads), min(limits, default=math.inf))
+    return Fleet(len(workers.threads), min(workers.memory_limits().values(), default=math.inf))

@@ -136,9 +136,9 @@ class BlockPlacement:
             # Memory alone decides, since speeds would move states that are costly to rebuild. A
             # worker without a limit counts as the largest.
             limits_bytes = self._workers.memory_limits()
-            largest_bytes = max(limits_bytes.values(), default=0) or 1  # 0 means no limit.
+            largest_bytes = max(filter(math.isfinite, limits_bytes.values()), default=1.0)
             capacity = {
-                worker: float(limits_bytes.get(worker) or largest_bytes) for worker in threads
+                worker: min(limits_bytes.get(worker, math.inf), largest_bytes) for worker in threads
             }
             return capacity, math.inf
         capacity = self._speeds.capacity(threads, self.placed)
@@ -172,7 +172,7 @@ class BlockPlacement:
         # If that overfills a worker although all blocks could be in memory, we assign again.
         limits_bytes = self._workers.memory_limits()
         room_bytes = {
-            worker: MemoryBudget(limits_bytes.get(worker) or math.inf).resident_bytes
+            worker: MemoryBudget(limits_bytes.get(worker, math.inf)).resident_bytes
             for worker in capacity
         }
         loads = count_loads(assignment, nbytes)
@@ -217,7 +217,7 @@ class BlockPlacement:
     def _count_shards(self, max_shards: int, is_collective: bool) -> dict[str, int]:
         """Return how many shards each worker gets."""
         # Dask brings all of a task's persisted inputs into memory at once.
-        limits = self._workers.memory_limits() if self.layout.is_on_cluster else None
+        limits = self._workers.memory_limits() if self.layout.is_on_cluster else {}
         threads = self._workers.threads
         counts = self._speeds.shards(threads, self.placed, max_shards, limits)
         if is_collective or self._workers.restriction.resources:  # Each task has a single thread.

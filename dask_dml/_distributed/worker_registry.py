@@ -234,10 +234,10 @@ class WorkerRegistry:
         """Let the calls to new workers end. Closing the cluster during one would log an error."""
         futures.wait(self.newcomers.values(), timeout=_ANSWER_S)
 
-    def memory_limits(self) -> dict[str, int]:
-        """Return each worker's memory limit in bytes, or 0 if it has no limit."""
+    def memory_limits(self) -> dict[str, float]:
+        """Return each worker's memory limit in bytes, or inf if it has no limit."""
         return {
-            address: int(worker["memory_limit"] or 0)
+            address: worker["memory_limit"] or math.inf
             for address, worker in self._workers.items()
             if address in self.threads
         }
@@ -246,7 +246,7 @@ class WorkerRegistry:
         """Return by how much the workers can grow, as last measured, before they need disks."""
         spare_bytes = 0.0
         for address, limit_bytes in self.memory_limits().items():
-            room_bytes = MemoryBudget(limit_bytes or math.inf).get_room_below("target")
+            room_bytes = MemoryBudget(limit_bytes).get_room_below("target")
             spare_bytes += max(room_bytes - self._workers[address]["metrics"]["memory"], 0.0)
         return spare_bytes
 

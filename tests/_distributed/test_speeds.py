@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dask_dml._distributed.load_balancer import UNEVEN_S, WorkerSpeeds
+from dask_dml._distributed.load_balancer import MAX_SHARDS, UNEVEN_S, WorkerSpeeds
 
 NBYTES = [100.0] * 8
 THREADS = {"a": 1, "b": 1}
@@ -22,7 +22,7 @@ def test_all_workers_count_as_equal_before_the_first_round():
     speeds = WorkerSpeeds(NBYTES)
     assert speeds.capacity(THREADS, EVEN) == UNKNOWN
     assert speeds.capacity({"a": 1, "b": 4}, EVEN) == {"a": 1.0, "b": 4.0}
-    assert speeds.shards(THREADS, EVEN) == {"a": 1, "b": 1}
+    assert speeds.shards(THREADS, EVEN, MAX_SHARDS, {}) == {"a": 1, "b": 1}
     assert not speeds.is_uneven(THREADS, EVEN)
 
 
@@ -43,7 +43,7 @@ def test_a_newcomer_counts_as_typical():
 
 
 def test_long_shards_are_cut():
-    shards = speeds_of(a=400.0, b=100.0).shards(THREADS, EVEN)
+    shards = speeds_of(a=400.0, b=100.0).shards(THREADS, EVEN, MAX_SHARDS, {})
     assert shards == {"a": 2, "b": 4}
 
 

@@ -229,7 +229,7 @@ def test_dask_accepts_tasks_whose_blocks_exceed_the_memory(
     monkeypatch.setattr("dask_dml._distributed.rpc.MAX_ROUND_S", 0.0)
     monkeypatch.setattr(MemoryGauge, "read", lambda *_: (0.0, 0.0))
     monkeypatch.setattr(
-        WorkerRegistry, "memory_limits", lambda self: dict.fromkeys(self.threads, 0)
+        WorkerRegistry, "memory_limits", lambda self: dict.fromkeys(self.threads, float("inf"))
     )
     rows = CountedRows(tmp_path)
     model = LogisticRegression(solver="lbfgs")
