@@ -187,8 +187,7 @@ class Scope:
 
         Outside such a call, this is the age of the scope itself.
         """
-        estimator_scopes = [scope for scope in self._outwards() if scope._owner is not None]
-        return time.monotonic() - min(scope._started_s for scope in (self, *estimator_scopes))
+        return time.monotonic() - min(scope._started_s for scope in (self, *_list_calls(self)))
 
     def list_faults(self) -> list[RecordedFault]:
         """Return the fault events since this scope was opened."""
@@ -196,7 +195,7 @@ class Scope:
 
     def list_owners_faults(self) -> list[RecordedFault]:
         """Return the fault events since the outermost call of this scope's owner began."""
-        owners_scopes = [scope for scope in self._outwards() if scope._owner is self._owner]
+        owners_scopes = [scope for scope in _outwards(self) if scope._owner is self._owner]
         outermost = owners_scopes[-1]
         return outermost.list_faults()
 
@@ -221,7 +220,7 @@ class Scope:
             restriction = Restriction()
         # An open monitor will do if it watches the same workers, or all of them.
         sufficient_restrictions = (restriction, Restriction())
-        scopes = list(takewhile(lambda scope: scope.policy == self.policy, self._outwards()))
+        scopes = list(takewhile(lambda scope: scope.policy == self.policy, _outwards(self)))
         outermost = scopes[-1]
         with outermost._lock:
             open_monitors = (monitor for scope in scopes for monitor in scope._monitors)
@@ -254,7 +253,7 @@ class Scope:
 
     def _list_runs(self, client: Client) -> list[str]:
         """Return the IDs of the runs that this scope and the enclosing ones have on a cluster."""
-        monitors = (monitor for scope in self._outwards() for monitor in scope._monitors)
+        monitors = (monitor for scope in _outwards(self) for monitor in scope._monitors)
         return [monitor.run_id for monitor in monitors if monitor.client is client]
 
     def wait(self, client: Client, reply: Future[Any]) -> None:
@@ -280,20 +279,24 @@ class Scope:
 
         wait_for_reply(client, reply, self.policy.scheduler_silence_s, check_workers)
 
-    def _outwards(self) -> Iterator[Scope]:
-        """Yield this scope and the enclosing ones, as far as they are still open."""
-        scope: Scope | None = self
-        while scope is not None:
-            if not scope._is_closed:
-                yield scope
-            scope = scope._outer
+
+def _outwards(scope: Scope | None) -> Iterator[Scope]:
+    """Yield a scope and the enclosing ones, as far as they are still open."""
+    while scope is not None:
+        if not scope._is_closed:
+            yield scope
+        scope = scope._outer
+
+
+def _list_calls(innermost: Scope | None) -> list[Scope]:
+    """Return those of the `_outwards` scopes that are calls on an estimator."""
+    return [scope for scope in _outwards(innermost) if scope._owner is not None]
 
 
 def _current_scope() -> Scope | None:
     """Return the innermost scope that is still open, if any."""
     # A copy of a context can outlive the scopes in it.
-    scope = _scope.get()
-    return None if scope is None else next(scope._outwards(), None)
+    return next(_outwards(_scope.get()), None)
 
 
 def current_policy() -> FaultPolicy:
@@ -310,16 +313,13 @@ def is_local_call() -> bool:
 
 def current_owner() -> object:
     """Return the estimator of the innermost call that has one, or None."""
-    current = _current_scope()
-    scopes = () if current is None else current._outwards()
-    return next((scope._owner for scope in scopes if scope._owner is not None), None)
+    calls = _list_calls(_scope.get())
+    return calls[0]._owner if calls else None
 
 
 def list_faulty_workers() -> set[str]:
     """Return the workers found faulty since the outermost call on an estimator began."""
-    current = _current_scope()
-    scopes = () if current is None else current._outwards()
-    calls = [scope for scope in scopes if scope._owner is not None]
+    calls = _list_calls(_scope.get())
     faults = calls[-1].list_faults() if calls else []
     return {event.worker for event, _ in faults if event.kind == FAULTY}
 
