@@ -15,6 +15,7 @@ from distributed import Worker
 
 from dask_dml._engine.audit import receipts
 from dask_dml._engine.query import Block, Query, ShardResult
+from dask_dml._engine.sums import rebuild_sequence
 
 # A function that returns a wrong version of an answer, or sometimes the answer itself.
 Spoiler = Callable[[object], object]
@@ -46,8 +47,7 @@ def _spoil(value: Any) -> object:
     if type(value) is dict:
         return {key: _spoil(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        rebuild = getattr(type(value), "_make", type(value))  # Named tuples have `_make`.
-        return rebuild(map(_spoil, value))
+        return rebuild_sequence(value, map(_spoil, value))
     if is_dataclass(value) and not isinstance(value, type):
         value = copy(value)
         for attribute in fields(value):
