@@ -41,7 +41,7 @@ from dask_dml._compat.distributed import (
 )
 from dask_dml._engine.job_context import EventForwarder, driven_by
 from dask_dml._engine.loop import Event, FitStarted, RoundEnded
-from dask_dml._faults.fault_events import FaultEvent
+from dask_dml._faults.fault_events import FaultEvent, make_fault_event
 from dask_dml._jobs.interruption import stop_thread
 from dask_dml._jobs.messages import (
     BoardReply,
@@ -109,8 +109,7 @@ class Driver:
     def _describe_restart(self, lost_worker: str) -> FaultEvent | None:
         if not lost_worker:
             return None
-        return FaultEvent(
-            time_s=time.time(),
+        return make_fault_event(
             kind="driver-lost",
             worker=lost_worker,
             evidence="the worker that hosted the driver is gone",

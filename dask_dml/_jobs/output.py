@@ -28,7 +28,7 @@ from zarr.buffer.cpu import Buffer
 from dask_dml._compat.zarr import sync
 from dask_dml._engine.identity import FitIdentity, describe_differences
 from dask_dml._engine.records import ZarrRecords
-from dask_dml._faults.fault_events import FaultEvent
+from dask_dml._faults.fault_events import make_fault_event
 from dask_dml._jobs.estimators import (
     check_saved_part,
     collect_functions,
@@ -344,8 +344,7 @@ class OutputWriter:
         self._replicas.start_from(self._written_records)
         if self._replicas.restart is None:
             evidence = f"{self._location.url} holds job {stored.name!r}, which was {stored.status}"
-            self._replicas.restart = FaultEvent(
-                time_s=time.time(),
+            self._replicas.restart = make_fault_event(
                 kind="checkpoint-resumed",
                 worker="",
                 evidence=evidence,
