@@ -31,6 +31,7 @@ from dask_dml._engine.loop import Callback
 from dask_dml._partitions.blocks.parties.access import packing_for_any_worker
 from dask_dml._partitions.collections.dask_arrays import LazyRows, has_origin
 from dask_dml._partitions.collections.dask_frames import EncodedRows, is_dask_frame
+from dask_dml._utils.objects import is_estimator
 from dask_dml._utils.packing import SafeImportUnpickler
 from dask_dml._utils.serialization import from_bytes, to_bytes
 
@@ -76,7 +77,7 @@ class _Pickler(cloudpickle.Pickler):
 
     def reducer_override(self, value: Any) -> Any:
         """Note the estimators, and pickle Dask collections with this package's attributes."""
-        if _is_estimator(value):
+        if is_estimator(value):
             self.estimators.append(value)
         if isinstance(value, EncodedRows) and value.is_rebuildable:
             # The task graph is left out, because it may hold all partitions of an in-memory frame.
@@ -85,10 +86,6 @@ class _Pickler(cloudpickle.Pickler):
             parts = type(value), value.dask, value.name, value.chunks, value._meta
             return _reduce(_rebuild_array, parts, dict(vars(value)))
         return super().reducer_override(value)
-
-
-def _is_estimator(value: object) -> bool:
-    return hasattr(type(value), "get_params") and not isinstance(value, type)
 
 
 def _reduce(
@@ -124,7 +121,7 @@ class _CallPickler(_Pickler):
         """Pickle as usual, but note generators and estimators."""
         if isinstance(value, np.random.RandomState):
             self.generators.append(value)
-        elif _is_estimator(value):
+        elif is_estimator(value):
             self._collect_parameters(vars(value))
         return super().reducer_override(value)
 

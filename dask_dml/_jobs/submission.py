@@ -141,7 +141,7 @@ def _pickle(call: Call) -> PickledCall:
     except IncompatibleError:
         raise  # The pickler has refused a party's data.
     except Exception as error:  # Objects that cannot be pickled raise all kinds of errors.
-        culprit = _name_unpicklable_parameter(call.args[0] if call.args else None)
+        culprit = _name_unpicklable_parameter(call.args[0])
         raise CannotDriveError(
             f"{culprit or 'the estimator or its data'} cannot be pickled ({error}): remove locks, "
             "open files and connections from it, and turn generators into lists"

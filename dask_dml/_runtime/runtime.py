@@ -28,7 +28,7 @@ from dask_dml._partitions.blocks.shuffle.plan import ShufflePlan
 from dask_dml._partitions.collections.base_dataset import Parties
 from dask_dml._runtime.study import get_site
 from dask_dml._topologies.topology import TrainingPlan, check_groups
-from dask_dml._utils.objects import join_reprs
+from dask_dml._utils.objects import is_estimator, join_reprs
 from dask_dml._utils.param_validation import wrong_argument
 from dask_dml._utils.resources import memory_bytes
 from dask_dml.errors import IncompatibleError
@@ -359,7 +359,7 @@ def _iter_runtimes(value: object) -> Iterator[Runtime]:
     elif isinstance(value, list | tuple):
         for item in value:
             yield from _iter_runtimes(item)
-    elif hasattr(type(value), "get_params") and not isinstance(value, type):
+    elif is_estimator(value):
         # Private and fitted attributes are skipped, which leaves the parameters.
         for name, attribute in list(vars(value).items()):
             if not (name.startswith("_") or name.endswith("_")):

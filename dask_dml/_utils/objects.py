@@ -17,6 +17,11 @@ def has_our_base(value: object) -> bool:
     return any(cls.__module__.startswith("dask_dml.") for cls in type(value).__mro__)
 
 
+def is_estimator(value: object) -> bool:
+    """Whether a value is an instance of a class with scikit-learn's `get_params`."""
+    return hasattr(type(value), "get_params") and not isinstance(value, type)
+
+
 def without_none(mapping: Mapping[K, V | None]) -> dict[K, V]:
     """Drop the entries whose value is None."""
     return {key: value for key, value in mapping.items() if value is not None}
