@@ -295,25 +295,24 @@ class Estimator(FitsNearWorkers, Storable):
 
         The blocks come from ``rows``, unless the model has prepared a ``source`` of its own. By
         default, ``columns`` asks for whole rows. ``may_fetch`` can forbid copying a small dataset
-        to this process. See `FitSettings` for ``plan_shuffle`` and ``cache``, and `Resumption` for
+        to this process. See `open_run` for ``plan_shuffle`` and ``cache``, and `Resumption` for
         ``inputs``.
         """
-        with self._open_call(self.callbacks) as defaults:
-            settings = replace(
-                defaults,
-                columns=defaults.columns if columns is None else columns,
-                may_fetch=lambda source: defaults.may_fetch(source) and may_fetch(source),
-                plan_shuffle=plan_shuffle,
-                cache=cache,
-                resumption=replace(defaults.resumption, inputs=inputs or {}),
-            )
+        resumption = Resumption(
+            estimator=self,
+            checkpoint=self.checkpoint,
+            has_peers=self._runtime().plan.has_peers,
+            fits_targets_in_turn=self._fits_targets_in_turn,
+            inputs=inputs or {},
+        )
+        with self._open_call(self.callbacks, columns, may_fetch) as settings:
             if source is None:
                 source = rows.source(self)
 
             def check_features(summary: DataSummary) -> None:
                 check_target_means(rows.names or (), rows.sample_weight, len(summary.classes))
 
-            with open_run(source, settings) as run:
+            with open_run(source, settings, resumption, plan_shuffle, cache) as run:
                 yield replace(run, on_summary=check_features)
         self._feature_schema.record(rows, len(run.source.feature_names))
         self.history_ = run.history.frame()
@@ -330,29 +329,29 @@ class Estimator(FitsNearWorkers, Storable):
                 yield run
 
     @contextmanager
-    def _open_call(self, callbacks: Sequence[Callback]) -> Iterator[FitSettings]:
-        """Supervise a call and report its progress. Yields the default settings for its run."""
+    def _open_call(
+        self,
+        callbacks: Sequence[Callback],
+        columns: ColumnRequest | None = None,
+        may_fetch: Callable[[Source], bool] = lambda _: True,
+    ) -> Iterator[FitSettings]:
+        """Supervise a call and report its progress. Yields the settings for its run."""
         runtime = self._runtime()
         tol: float | None = getattr(self, "tol", None)
-        resumption = Resumption(
-            estimator=self,
-            checkpoint=self.checkpoint,
-            has_peers=runtime.plan.has_peers,
-            fits_targets_in_turn=self._fits_targets_in_turn,
-        )
         with open_scope(self) as scope, track_call(self, runtime.client, callbacks) as call:
             call.begin("reading the rows")
             yield FitSettings(
                 runtime=runtime,
                 call=call,
                 scope=scope,
-                resumption=resumption,
                 max_iter=self._max_iter,
                 tol=-math.inf if tol is None else tol,
-                columns=ColumnRequest(Arrange.WHOLE_ROWS, type(self).__name__),
+                columns=columns or ColumnRequest(Arrange.WHOLE_ROWS, type(self).__name__),
                 expected_rounds=self._expected_rounds,
                 # An explicit runtime is obeyed.
-                may_fetch=lambda _: self.runtime is None and not scope.is_local,
+                may_fetch=lambda source: (
+                    self.runtime is None and not scope.is_local and may_fetch(source)
+                ),
             )
 
     def _run_query(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
@@ -33,7 +33,7 @@ class Resumption:
     has_peers: bool
     fits_targets_in_turn: bool  # whether each column of y gets a fit of its own
     # What affects the result besides the parameters and the blocks, such as a validation set.
-    inputs: Mapping[str, object] = field(default_factory=dict)
+    inputs: Mapping[str, object]
 
     def is_possible(self, source: Source) -> bool:
         """Whether the fit has a single solver state from which it could continue."""

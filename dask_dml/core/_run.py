@@ -165,36 +165,41 @@ class FitSettings:
     runtime: Runtime
     call: TrackedCall
     scope: Scope
-    resumption: Resumption
     max_iter: int
     tol: float
     columns: ColumnRequest
     expected_rounds: Callable[[Source], int]
     # Whether a small dataset may be copied from the cluster to this process, to fit it faster.
     may_fetch: Callable[[Source], bool]
-    # How to shuffle the rows first, if at all.
-    plan_shuffle: Callable[[Source], ShufflePlan | None] = lambda _: None
-    cache: FitCache | None = None  # the disk cache, if the fit has opened it for an earlier pass
 
 
 @contextmanager
-def open_run(source: Source, settings: FitSettings) -> Iterator[Run]:
-    """Choose where to fit, and keep the data loaded there until the context exits."""
+def open_run(
+    source: Source,
+    settings: FitSettings,
+    resumption: Resumption,
+    plan_shuffle: Callable[[Source], ShufflePlan | None],
+    cache: FitCache | None,
+) -> Iterator[Run]:
+    """Choose where to fit, and keep the data loaded there until the context exits.
+
+    ``plan_shuffle`` says how to shuffle the rows first, if at all. ``cache`` is the disk cache, if
+    the fit has opened it for an earlier pass.
+    """
     history = settings.call.history
     with ExitStack() as resources:
         builder = _RunBuilder(source, settings, history.run_id, resources)
-        cache = settings.cache
         if cache is None:
             cache = settings.runtime._create_cache(source.columns.is_owned)
             resources.callback(cache.close)
         builder.load(cache)
         builder.arrange_columns()
-        keeper = settings.resumption.open_keeper(builder.source, history)
+        keeper = resumption.open_keeper(builder.source, history)
         if keeper is not None:
             keeper.check_identity({})  # Other parameters are refused before any round.
         builder.fetch_if_small()
 
-        shuffle_plan = settings.plan_shuffle(builder.source)
+        shuffle_plan = plan_shuffle(builder.source)
         if shuffle_plan is not None:
             builder.shuffle(shuffle_plan, cache)
 
