@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from copy import copy, deepcopy
 from dataclasses import replace
 from functools import wraps
@@ -363,13 +363,13 @@ class Estimator(FitsNearWorkers, Storable):
         steps: Sequence[Step] = (),
     ) -> A:
         """Run the steps and then a query on new data, and return the sum of the query's results."""
-        with open_scope(self) as scope, ExitStack() as resources:
+        with open_scope(self) as scope:
             keep_with_data(scope, self, [X, y, sample_weight])
-            run = resources.enter_context(self._open_pass(self._open_rows(X, y, sample_weight)))
-            self._feature_schema.check_width(len(run.source.feature_names))
-            for step in steps:
-                run.executor.derive(step)
-            return run.executor.run_round(query).total
+            with self._open_pass(self._open_rows(X, y, sample_weight)) as run:
+                self._feature_schema.check_width(len(run.source.feature_names))
+                for step in steps:
+                    run.executor.derive(step)
+                return run.executor.run_round(query).total
 
     def _track_call(self) -> AbstractContextManager[TrackedCall]:
         """Report the progress of a fit that has stages before its `_open_run`."""

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from itertools import pairwise
 from typing import Any
 
@@ -126,12 +126,9 @@ def open_sample(encoder: EncodeTarget, summary: LinearDataSummary) -> Iterator[L
     source = ArraySource(
         X, y, weight, feature_names=("",) * X.shape[1], row_chunks=tuple(row_chunks)
     )
-    executor = LocalExecutor(source)
-    try:
+    with closing(LocalExecutor(source)) as executor:
         executor.derive(encoder)
         yield LocalSample(fraction, executor)
-    finally:
-        executor.close()
 
 
 def solve_sample(
