@@ -172,16 +172,15 @@ class JointlySolved(CrossValidated):
         passes: float,
     ) -> Solution:
         """Return a target's refitted model, which has converged only if the folds' models have."""
-        problem = solver.problems[grid_state.best]
         if isinstance(refit, Minimization):
-            solution = refit.build_solution(problem, refit_state, passes)
+            solution = refit.build_solution(refit_state, passes)
             is_certified = refit_state.gap <= self.tol  # False for NaN
             if not is_certified:
                 # The blocks may have been encoded for another target since.
                 run.executor.derive(solver.encoder)
                 solution = recheck_certificate(run.executor, solution, self.tol)
         else:  # The result was known without another pass.
-            solution = Solution(problem, refit_state, passes)
+            solution = Solution(solver.problems[grid_state.best], refit_state, passes)
         if grid_state.reason == CONVERGED:
             return solution
         return Solution(solution.problem, replace(solution.state, reason=MAX_ITER), solution.passes)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -38,6 +38,13 @@ class MinimizationState(State):
     is_first: bool = True  # whether nothing has been evaluated yet
 
 
+class EvaluatedPoint(NamedTuple):
+    """A point of shape (d,), with the objective, its gradient and its full Hessian there."""
+
+    point: Array
+    evaluation: Evaluation
+
+
 class Minimization(Solver[MinimizationState]):
     """Minimizes an objective with an `Optimizer`, starting from the point ``first``, shape (d,).
 
@@ -56,8 +63,7 @@ class Minimization(Solver[MinimizationState]):
     ) -> None:
         self.problem = problem
         self.optimizer = optimizer
-        self._hessian_point: Array | None = None
-        self._hessian_evaluation: Evaluation | None = None
+        self._last_hessian: EvaluatedPoint | None = None
         self._first = first
         self._steps = steps
 
@@ -77,8 +83,7 @@ class Minimization(Solver[MinimizationState]):
         evaluation = self.problem.evaluation(spec.point, answer, spec.terms)
         _check_overflow(evaluation, is_first=state.is_first)
         if spec.is_whole_hessian:  # Keeping it can save a pass in the checks after the fit.
-            self._hessian_point = spec.point
-            self._hessian_evaluation = evaluation
+            self._last_hessian = EvaluatedPoint(spec.point, evaluation)
         updated = self.optimizer.tell(state.optimizer, evaluation)
         return MinimizationState(
             # A running fit reports the value just evaluated, even that of a rejected trial point.
@@ -90,15 +95,9 @@ class Minimization(Solver[MinimizationState]):
             is_first=False,
         )
 
-    def build_solution(self, problem: Problem, state: OptimizerState, passes: float) -> Solution:
+    def build_solution(self, state: OptimizerState, passes: float) -> Solution:
         """Return the result of the fit, with the last full Hessian if one was computed."""
-        return Solution(
-            problem,
-            state,
-            passes,
-            evaluated=self._hessian_point,
-            evaluation=self._hessian_evaluation,
-        )
+        return Solution(self.problem, state, passes, self._last_hessian)
 
 
 @dataclass(frozen=True, eq=False)
@@ -125,9 +124,7 @@ class Solution:
     problem: Problem
     state: OptimizerState  # final state of the optimizer
     passes: float  # passes over the full data
-    # Last point at which the full Hessian was computed, shape (d,).
-    evaluated: Array | None = None
-    evaluation: Evaluation | None = None  # objective and derivatives at the point `evaluated`
+    last_hessian: EvaluatedPoint | None = None  # None if no full Hessian was computed
     likelihood: Likelihood | None = None  # sums for standard errors, if the model supports them
 
 
@@ -147,7 +144,7 @@ def minimize(
     state, passes = run_solver(
         solver, executor, spec, summary, callbacks=listeners, passes=passes, checkpoints=keeper
     )
-    return solver.build_solution(problem, state.optimizer, passes)
+    return solver.build_solution(state.optimizer, passes)
 
 
 def _check_overflow(evaluation: Evaluation, is_first: bool) -> None:

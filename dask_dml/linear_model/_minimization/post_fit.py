@@ -71,15 +71,16 @@ def recheck_certificate(executor: Executor, solution: Solution, tol: float) -> S
     if state.gap <= tol or not problem.may_lack_optimum:
         return solution
     goal = build_goal(problem, tol, max_iter=1)
-    at_end = solution.evaluation
-    if at_end is None and not problem.has_affordable_hessian:
+    last = solution.last_hessian
+    if last is None and not problem.has_affordable_hessian:
         if state.value <= goal.vanishing:
             state = replace(state, reason=check_convergence(obstacle=VANISHED))
         return replace(solution, state=state)
 
     passes = solution.passes
-    is_current = solution.evaluated is not None and np.array_equal(solution.evaluated, state.point)
-    if at_end is None or not is_current:
+    if last is not None and np.array_equal(last.point, state.point):
+        at_end = last.evaluation
+    else:
         at_end = _evaluate(executor, problem, state.point, order=2)
         passes += 1.0
     # If the coefficients diverge, a long step further in their direction keeps the objective low.
@@ -207,7 +208,7 @@ def bound_rounding(solution: Solution, names: Sequence[str]) -> tuple[OptimizerS
     collinear = _name_collinear_columns(solution, names) if np.isnan(state.gap) else []
     if collinear:
         return state, f"columns {list_few(collinear)} are nearly collinear: drop one of them"
-    if solution.evaluation is None and not problem.has_affordable_hessian:
+    if solution.last_hessian is None and not problem.has_affordable_hessian:
         return state, (
             f"a better bound needs a Hessian, and {problem.n_coordinates:,} coefficients are too "
             "many for one. Use a stronger L2 penalty, as in Ridge, or fewer features"
@@ -242,11 +243,11 @@ def _estimate_rounding_gap(
 
 def _name_collinear_columns(solution: Solution, names: Sequence[str]) -> list[str]:
     """Return the quoted names of the nearly collinear columns, if a Hessian is at hand."""
-    evaluation = solution.evaluation
-    if evaluation is None or evaluation.hessian is None:
+    if solution.last_hessian is None:
         return []
+    coordinates = nearly_collinear(solution.last_hessian.evaluation)
     # Each output has `n_terms` coordinates: the features, then any intercept, which has no name.
-    terms = np.unique(nearly_collinear(evaluation) % solution.problem.n_terms)
+    terms = np.unique(coordinates % solution.problem.n_terms)
     return [repr(names[term]) for term in terms if term < len(names)]
 
 
@@ -374,14 +375,15 @@ def _sum_squares(executor: Executor, solution: Solution) -> _LikelihoodSums:
     """
     problem = solution.problem
     point = solution.state.point
-    passes = 0.0
-    evaluated_point = solution.evaluated
-    evaluation = solution.evaluation
     summary = problem.summary
-    if evaluated_point is None or evaluation is None or evaluation.hessian is None:
+    if solution.last_hessian is not None:
+        evaluated_point, evaluation = solution.last_hessian
+        passes = 0.0
+    else:
         evaluated_point = point
-        passes = 1.0
         evaluation = _evaluate(executor, problem, point, order=2)
+        passes = 1.0
+
     step = point - evaluated_point
     hessian = cast("Array", evaluation.hessian)
     with single_threaded_blas():
