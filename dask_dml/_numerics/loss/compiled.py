@@ -113,12 +113,9 @@ class _LossEvaluator:
         terms = TermArrays(losses, gradients, hessians)
         _kernels.evaluate_loss(loss, by_output, float_target, terms)
         width_column = by_output[0] if loss.has_width else None
-        if order == 1:
-            return LossTerms(
-                losses, gradients.T, hessian=None, coupling=None, width_column=width_column
-            )
+        hessian = hessians.T if order == 2 else None
         # A coupled kernel stores the probabilities p, and its Hessian is diag(p) - outer(p, p).
-        coupling = hessians.T if loss.is_coupled else None
+        coupling = hessian if loss.is_coupled else None
         return LossTerms(
-            losses, gradients.T, hessian=hessians.T, coupling=coupling, width_column=width_column
+            losses, gradients.T, hessian=hessian, coupling=coupling, width_column=width_column
         )
