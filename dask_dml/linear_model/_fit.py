@@ -32,6 +32,7 @@ from dask_dml._solvers.linear_sums.summary import LinearDataSummary
 from dask_dml._solvers.newton import Newton
 from dask_dml._solvers.protocol import EvaluationSpec, Optimizer, subsample_tolerance
 from dask_dml._utils.arrays import weights_or_ones
+from dask_dml._utils.batches import even_edges
 from dask_dml._utils.typing import Array
 from dask_dml.core._run import Run
 from dask_dml.linear_model._minimization.auto import (
@@ -122,7 +123,7 @@ def open_sample(encoder: EncodeTarget, summary: LinearDataSummary) -> Iterator[L
         return
     fraction = len(y) / summary.n_rows
     weight /= fraction  # Sums over the subsample then estimate sums over all rows.
-    row_chunks = np.diff(np.linspace(0, len(y), _N_BLOCKS + 1).astype(int)).tolist()
+    row_chunks = np.diff(even_edges(len(y), _N_BLOCKS)).tolist()
     source = ArraySource(
         X, y, weight, feature_names=("",) * X.shape[1], row_chunks=tuple(row_chunks)
     )

@@ -22,6 +22,7 @@ from numpy.typing import NDArray
 from scipy.special import expit
 
 from dask_dml._engine.query import Block, Query, Step
+from dask_dml._utils.batches import batch_slices
 from dask_dml._utils.typing import Array
 from dask_dml.privacy._features import MAX_FEATURES, PrivateFeatures
 
@@ -88,9 +89,8 @@ class BoundedQuery(Query[Sums]):
         return SENSITIVITY / math.sqrt(2.0 * self.rho)
 
     def __call__(self, block: Block) -> Sums:
-        starts = range(0, len(block.X), _BATCH_ROWS)
         with np.errstate(all="ignore"):  # A warning would depend on a confidential value.
-            sums = [self._sum(block, slice(at, at + _BATCH_ROWS)) for at in starts]
+            sums = [self._sum(block, rows) for rows in batch_slices(len(block.X), _BATCH_ROWS)]
         total: Sums = np.sum(np.array(sums).astype(np.int64), axis=0)
         return total
 
@@ -185,8 +185,7 @@ class Whiten(Step):
         matrix = _quantize(self.matrix * _COEF_SCALE, _MAX_COEF)
         cached = np.empty((len(block.X), matrix.shape[1] + 1), np.int16)
         with np.errstate(all="ignore"):
-            for at in range(0, len(cached), _BATCH_ROWS):
-                rows = slice(at, at + _BATCH_ROWS)
+            for rows in batch_slices(len(cached), _BATCH_ROWS):
                 Z = _standardize(self.features, block.X[rows])
                 shrink_factors = self.radius * _FEATURE_SCALE / np.sqrt(_sum_squares(Z))
                 # Quantizing caps the factors at 1, so rows within the radius are not changed.

@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 from dask_dml import _kernels
 from dask_dml._kernels import LANES, MAXIMUM, MINIMUM
 from dask_dml._numerics.matrix.padding import pad_length
+from dask_dml._utils.batches import batch_slices
 from dask_dml._utils.typing import Array
 
 _SUBBLOCK_VALUES = 1024
@@ -34,8 +35,7 @@ def dense_pieces(X: NDArray[Any], multiple: int) -> Iterator[tuple[slice, NDArra
     n_rows_that_fit: int = _PIECE_BYTES // (8 * max(X.shape[1], 1))
     n_multiples = max(n_rows_that_fit // multiple, 1)
     piece_rows = n_multiples * multiple
-    for start in range(0, n_rows, piece_rows):
-        rows = slice(start, start + piece_rows)
+    for rows in batch_slices(n_rows, piece_rows):
         yield rows, np.ascontiguousarray(X[rows], dtype=dtype)
 
 

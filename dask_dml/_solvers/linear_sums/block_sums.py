@@ -40,6 +40,7 @@ from dask_dml._solvers.linear_sums.dense_sums import sum_dense_rows
 from dask_dml._solvers.linear_sums.output_pairs import add_pair, iterate_pairs, join_outputs
 from dask_dml._solvers.linear_sums.spec import SumSpec
 from dask_dml._utils.arrays import take_optional
+from dask_dml._utils.batches import batch_slices
 from dask_dml._utils.typing import Array
 
 # `_mirror` copies a matrix's lower triangle to its upper one in bands of this many rows, so that
@@ -364,8 +365,7 @@ class _GramByBlas:
 
 def _mirror(gram: NDArray[np.floating[Any]]) -> None:
     """Copy the lower triangle to the upper one, in bands of rows that fit in the CPU cache."""
-    for start in range(0, len(gram), _BAND):
-        stop = start + _BAND
-        diagonal_tile = gram[start:stop, start:stop]
+    for band in batch_slices(len(gram), _BAND):
+        diagonal_tile = gram[band, band]
         diagonal_tile[...] = np.tril(diagonal_tile) + np.tril(diagonal_tile, -1).T
-        gram[start:stop, stop:] = gram[stop:, start:stop].T
+        gram[band, band.stop :] = gram[band.stop :, band].T

@@ -46,7 +46,7 @@ from dask_dml._partitions.blocks.parties.access import MIN_GROUP_ROWS
 from dask_dml._partitions.collections.chunking import split_evenly
 from dask_dml._solvers.linear_sums.block_sums import Statistics, take_encoded_rows
 from dask_dml._solvers.linear_sums.request import Request
-from dask_dml._utils.arrays import weights_or_ones
+from dask_dml._utils.arrays import aligned_floats, weights_or_ones
 from dask_dml._utils.batches import chunk_edges, split_by_lengths
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.typing import Array
@@ -454,7 +454,7 @@ class FoldMetric:
 
     def sums(self, raw_prediction: Array, target: NDArray[np.generic], weight: Array) -> Any:
         """Sum the weighted per-row values and the weights, for each model: shape (m, 2)."""
-        weight = np.require(weight, np.float64, ["C"])
+        weight = aligned_floats(weight)
         # The column of ones gives the total weight.
         summands = (self.values(raw_prediction, target), np.ones((len(weight), 1)))
         # The first row of the moments holds the weighted sum of each column.
@@ -631,8 +631,7 @@ class ValidationRequest(EncodedQuery[Any]):
     def _sum_batches(self, block: EncodedBlock) -> Iterator[tuple[int, Any]]:
         """Yield the fold and the sums of each batch, from the models not trained on that fold."""
         fold_of_row, weight = block.get_held_out()
-        if weight is None:
-            weight = np.ones(len(fold_of_row))
+        weight = weights_or_ones(weight, len(fold_of_row))
         n_folds, n_models, n_outputs, n_terms = self.theta.shape
         for fold, rows in fold_rows(fold_of_row):
             if fold >= n_folds:  # No models are scored on this fold.
