@@ -621,7 +621,7 @@ class PathSolver(Solver[PathState]):
 
     def tell(self, state: PathState, query: Query[Any], answer: folds.FoldSums) -> PathState:
         """Select the penalty with the lowest validation error, and begin its refit on all rows."""
-        (sums_by_fold,) = answer.answers
+        (sums_by_fold,) = answer
         if not np.isfinite(sums_by_fold.total.gradient).all():
             raise FitError(
                 "the sums are not finite because of overflow: rescale X, y or sample_weight"

@@ -306,7 +306,7 @@ class JointNewton(Solver[GridState]):
         @cache
         def training_sums(point_index: int, set_index: int) -> Statistics:
             """Return the loss and derivatives of training set `set_index` at one point."""
-            return fold_sums.answers[point_index].add_folds(self.training_sets[set_index].folds)
+            return fold_sums[point_index].add_folds(self.training_sets[set_index].folds)
 
         n_sets = self.models.shape[1]
 

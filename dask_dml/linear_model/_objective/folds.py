@@ -360,11 +360,7 @@ class FoldStatistics(SumRecord):
         return float(np.delete(self.weight, held_out).sum())
 
 
-@dataclass(frozen=True, slots=True)
-class FoldSums(SumRecord):
-    """The result of a `FoldRequest`, with one entry for each of its requests."""
-
-    answers: tuple[FoldStatistics, ...]
+FoldSums = tuple[FoldStatistics, ...]  # the result of a `FoldRequest`, for each of its requests
 
 
 @dataclass(frozen=True, slots=True)
@@ -387,9 +383,7 @@ class FoldRequest(EncodedQuery[FoldSums]):
             fold_weight[fold] = len(part.target) if part.weight is None else part.weight.sum()
             for by_fold, request in zip(by_request, self.requests, strict=True):
                 by_fold[fold] = request.evaluate(part).with_gram()
-        return FoldSums(
-            tuple(FoldStatistics(tuple(by_fold), fold_weight) for by_fold in by_request)
-        )
+        return tuple(FoldStatistics(tuple(by_fold), fold_weight) for by_fold in by_request)
 
 
 # -- scores ---------------------------------------------------------------------------------------

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from functools import reduce
-from operator import add
 
 import numpy as np
 import pytest
 from support.solving import Case
 
 from dask_dml._engine.data_summary import EncodedBlock, EncodeTarget, FoldAssignment
+from dask_dml._engine.sums import add_results
 from dask_dml._numerics.loss.losses import LogisticLoss, MultinomialLoss, SquaredLoss
 from dask_dml._solvers.newton import Newton
 from dask_dml._solvers.protocol import EvaluationSpec
@@ -61,7 +61,7 @@ class Folds:
                 )
                 for s in (slice(half), slice(half, None))
             )
-            state = joint.tell(state, request, reduce(add, blocks))
+            state = joint.tell(state, request, reduce(add_results, blocks))
             assert len(self.requests) < 80
         assert not state.joint.get_unsolved_mask(tol)[joint.scored].any()
         return joint, state.joint

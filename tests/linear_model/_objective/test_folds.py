@@ -17,6 +17,7 @@ from dask_dml._engine.data_summary import (
     compute_block_summary,
 )
 from dask_dml._engine.query import Block
+from dask_dml._engine.sums import add_results
 from dask_dml._numerics.loss.losses import LogisticLoss
 from dask_dml._partitions.values.targets import TargetKind
 from dask_dml._solvers.linear_sums.block_sums import block_statistics
@@ -111,7 +112,7 @@ def test_sums_of_the_other_folds_are_those_of_the_training_rows(rows, folds):
     request = Request(LogisticLoss(), np.array([[0.3, -0.2, 0.1, 0.5, 0.2]]), np.ones(4), 2)
     asked = FoldRequest((request,), 4)
     whole = asked.evaluate(EncodedBlock(X, y, weight, FoldAssignment(folds, None)))
-    halves = add(
+    halves = add_results(
         *(
             asked.evaluate(
                 EncodedBlock(X[part], y[part], weight[part], FoldAssignment(folds[part], None))
@@ -120,7 +121,7 @@ def test_sums_of_the_other_folds_are_those_of_the_training_rows(rows, folds):
         )
     )
     for sums in (whole, halves):
-        (answer,) = sums.answers
+        (answer,) = sums
         for k in range(4):
             training = folds != k
             if not training.any():
