@@ -237,7 +237,7 @@ def compute_grid_start(
     """
     middle = problems[len(problems) // 2]
     middle = replace(middle, penalty=L2Penalty(middle.penalty.strength + middle.penalty.absolute))
-    if sample_fraction and is_worth_solving(middle, sample_fraction):
+    if is_worth_solving(middle, sample_fraction):
         start, passes = solve_sample(middle, encoder, summary)
     else:
         start = middle.start()

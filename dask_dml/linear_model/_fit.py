@@ -194,7 +194,7 @@ def solve(
     plan = run.plan
     executor.derive(encoder)
     sample_context: AbstractContextManager[LocalSample | None] = nullcontext()
-    if sample_fraction and isinstance(method, str) and is_worth_solving(problem, sample_fraction):
+    if isinstance(method, str) and is_worth_solving(problem, sample_fraction):
         sample_context = open_sample(encoder, summary.total)
 
     with sample_context as sample:

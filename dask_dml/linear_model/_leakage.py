@@ -13,7 +13,7 @@ from scipy.sparse import issparse
 from dask_dml._engine.query import Block, Query
 from dask_dml._numerics.matrix.categorical import CategoricalBlock
 from dask_dml._numerics.matrix.keyed import drop_empty_columns
-from dask_dml._numerics.matrix.operations import BlockMatrix, as_csr, as_dense
+from dask_dml._numerics.matrix.operations import BlockMatrix, as_dense
 from dask_dml._partitions.values.names import select_names
 
 # The check inspects at most `_MAX_ROWS` rows. It is skipped as inconclusive if there are fewer than
@@ -64,7 +64,7 @@ def detect_leaky_features(X: BlockMatrix, y: NDArray[Any], names: Sequence[str])
         X = X.numbers
 
     if issparse(X):
-        columns, X = drop_empty_columns(as_csr(X))
+        columns, X = drop_empty_columns(X)
         names = select_names(names, columns)
     first_lower, first_upper = _compute_ranges(X[in_first_class])
     second_lower, second_upper = _compute_ranges(X[in_second_class])

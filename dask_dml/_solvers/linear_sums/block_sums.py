@@ -227,8 +227,7 @@ def _sum_implicit(request: SumSpec, block: EncodedBlock) -> Statistics:
         part.add_gradient(shift, np.ascontiguousarray(loss_terms.gradient), gradient)
         for k, j, pair_weight in iterate_pairs(loss_terms):
             part.add_gram(shift, np.ascontiguousarray(pair_weight), grams[k, j])
-        if has_width:
-            width_sums.add(part, shift, loss_terms)
+        width_sums.add(part, shift, loss_terms)
 
     # Subtracting `implicit_center` would make the rows dense, so correct the sums instead.
     gradient[:-1] -= implicit_center[:, None] * gradient[-1]

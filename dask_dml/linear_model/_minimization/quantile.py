@@ -404,7 +404,5 @@ def _least_norm_solution(matrix: Array, vector: Array) -> Array:
         return vector
     eigenvalues, eigenvectors = scipy.linalg.eigh(matrix)
     is_nonzero = eigenvalues > 1e-11 * eigenvalues[-1]
-    if not is_nonzero.any():
-        return np.zeros_like(vector)
     basis = eigenvectors[:, is_nonzero]
     return np.asarray(basis @ ((basis.T @ vector) / eigenvalues[is_nonzero]))

@@ -17,7 +17,6 @@ from dask_dml._engine.query import Block, Query
 from dask_dml._engine.sgd.local_sgd import LocalSteps, StepSums
 from dask_dml._engine.sgd.shortfall import MAX_WHITENED, whiten
 from dask_dml._engine.working_set import get_working_set, select_used_columns
-from dask_dml._numerics.matrix.categorical import expand_codes
 from dask_dml._numerics.matrix.csr_rows import CsrRows
 from dask_dml._numerics.matrix.keyed import KeyedValues, Keys
 from dask_dml._numerics.matrix.operations import BlockMatrix, as_csr, as_dense
@@ -201,7 +200,7 @@ class SampleGram(Query[Array]):
         n_rows = X.shape[0]
         rows = np.arange(0, n_rows, math.ceil(n_rows / _SAMPLED_ROWS))
         X = as_csr(X) if issparse(X) else X
-        features = np.asarray(as_dense(expand_codes(X[rows])), np.float64)
+        features = np.asarray(as_dense(X[rows]), np.float64)
         intercept_column = np.full(len(rows), 1.0 if self.has_intercept else 0.0)
         design = np.column_stack([features, intercept_column])
         # Unlike a matrix product, this does not depend on the BLAS library.
