@@ -451,23 +451,20 @@ def _list_columns(
     matrix = None
     if features.sample is not None:
         matrix = scipy.sparse.hstack([as_csr(part) for part in features.sample.parts], "csc")
-    n_ones = np.round(features.statistics.mean * features.statistics.n_finite)
+    category_counts = _count_categories(features, stored)
+    spans = replace(stored, names=stored.names[:_MAX_DESCRIBED]).locate_features()
     columns = []
-    start = 0
-    for name in stored.names[:_MAX_DESCRIBED]:
-        span = slice(start, start + len(stored.name_features(name)))
-        start = span.stop
+    for name, span in spans.items():
         if span.stop == span.start:  # A column of categories has none if it is all blank.
             continue
         raw = _NUMBER if described is None else described[name]
         sample = pd.Series(dtype=float)
-        if name in stored.encoded:
-            labels = name_categories(stored.encoded[name])
-            counts = pd.Series(n_ones[span], labels, np.int64)
+        if name in category_counts:
+            counts = category_counts[name]
             raw = RawColumn("category", counts=counts[counts > 0])
             if matrix is not None:
-                codes = np.nan_to_num(matrix[:, span] @ np.arange(1.0, len(labels) + 1)).astype(int)
-                sample = pd.Series(np.array([None, *labels], object)[codes], dtype=object)
+                codes = np.nan_to_num(matrix[:, span] @ np.arange(1.0, len(counts) + 1)).astype(int)
+                sample = pd.Series(np.array([None, *counts.index], object)[codes], dtype=object)
         elif raw_sample is not None:
             sample = raw_sample[name]
         elif matrix is not None and raw.family == "number":
@@ -548,19 +545,19 @@ def _profile_at_parties(dataset: JoinedRows) -> Profile:
         omissions=omissions,
         shown_columns=_list_columns(features, dataset._raw_columns),
     )
-    result.categories = _count_categories(dataset, result.columns)
+    category_counts = _count_categories(features, dataset._raw_columns)
+    result.categories = _tabulate_categories(category_counts, dataset.n_rows)
     return result
 
 
-def _count_categories(dataset: BaseDataset, columns: pd.DataFrame) -> pd.DataFrame | None:
-    """Return `Profile.categories`, given the statistics of a dataset's one-hot features."""
-    spans = dataset._raw_columns.locate_features()
-    n_ones = (columns["mean"].fillna(0.0) * columns["count"]).round().astype(int)
-    counts = {
-        name: n_ones.iloc[spans[name]].set_axis(name_categories(categories))
-        for name, categories in dataset.categories.items()
+def _count_categories(features: Columns, stored: RawColumns) -> dict[str, pd.Series[int]]:
+    """Count each category of a store's columns, given the statistics of their one-hot features."""
+    spans = stored.locate_features() if stored.encoded else {}  # A matrix may have millions.
+    n_ones = np.round(features.statistics.mean * features.statistics.n_finite)
+    return {
+        name: pd.Series(n_ones[spans[name]], name_categories(categories), np.int64)
+        for name, categories in stored.encoded.items()
     }
-    return _tabulate_categories(counts, dataset.n_rows)
 
 
 def _tabulate_categories(counts: Mapping[str, pd.Series[int]], n_rows: int) -> pd.DataFrame | None:
