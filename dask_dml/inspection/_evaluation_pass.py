@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from copy import copy
 from dataclasses import dataclass, replace
@@ -237,11 +237,7 @@ def run_test_pass(
         weight = scored.sample_weight
     else:
         target, weight = opened.target_and_weight(model)
-        if opened.is_lazy:
-            plan = GraphPlan()
-            outcomes = _test_lazy(plan, test_part, rows=opened, y=target, weight=weight)
-        else:
-            outcomes = list(_test_local(test_part, opened, target, weight))
+        plan, outcomes = _map_parts(test_part, opened, target, weight)
     # Each outcome is a pair: the scored rows of one part, and its summary.
     blocks = plan.map(getitem, outcomes, 0)
     summary = plan.sum(plan.map(getitem, outcomes, 1))
@@ -302,8 +298,8 @@ def get_column_names(rows: Rows) -> list[Any]:
 
 def _test_local(
     test_part: Callable[..., T], rows: Rows, y: ArrayLike, weight: ArrayLike | None
-) -> Iterator[T]:
-    """Apply ``test_part`` to slices of in-memory data in threads; yield the outcomes in order."""
+) -> list[T]:
+    """Apply ``test_part`` to slices of in-memory data in threads; list the outcomes in order."""
     X = np.asarray(rows.X) if isinstance(rows.X, list | tuple) else rows.X
     y = plain_values(y, "y")
     weight = None if weight is None else plain_values(weight, "sample_weight")
@@ -316,17 +312,16 @@ def _test_local(
         return test_part(start, safe_indexing(X, part), y[part], part_weight, n_parts=len(starts))
 
     with ThreadPoolExecutor(n_cores()) as pool:
-        yield from pool.map(test_from, starts)
+        return list(pool.map(test_from, starts))
 
 
-def _test_lazy(
-    plan: GraphPlan,
-    test_part: Callable[..., object],
-    rows: Rows,
-    y: ArrayLike,
-    weight: ArrayLike | None,
-) -> list[Any]:
-    """Add a task of ``test_part`` for each chunk to the plan, and return references to them."""
+def _map_parts(
+    test_part: Callable[..., object], rows: Rows, y: ArrayLike, weight: ArrayLike | None
+) -> tuple[Plan, list[Any]]:
+    """Return a plan that suits the rows, and its results of ``test_part`` for each part."""
+    if not rows.is_lazy:
+        return Plan(), _test_local(test_part, rows, y, weight)
+    plan = GraphPlan()
     X = rows.container.collection
     arrays = align_row_chunks(**lazy_arrays(X=open_blocks(X), y=y, sample_weight=weight))
     chunks = dict(zip(arrays, plan.add_chunks(*arrays.values()), strict=True))
@@ -336,7 +331,10 @@ def _test_lazy(
     shared_function = plan.call(unchanged, partial(test_part, n_parts=n_parts))
     weights = chunks.get("sample_weight", [None] * n_parts)
     parts = zip(chunks["X"], chunks["y"], weights, strict=True)
-    return [plan.call(call, shared_function, number, *part) for number, part in enumerate(parts)]
+    outcomes = [
+        plan.call(call, shared_function, number, *part) for number, part in enumerate(parts)
+    ]
+    return plan, outcomes
 
 
 def _test_part(
@@ -425,12 +423,7 @@ def sample_test_set(
     y, weight = rows.target_and_weight(model)
     names = get_column_names(rows)
     draw = partial(_sample_part, names=names, max_rows=max_rows)
-    plan = Plan()
-    if rows.is_lazy:
-        plan = GraphPlan()
-        parts = _test_lazy(plan, draw, rows, y, weight)
-    else:
-        parts = list(_test_local(draw, rows, y, weight))
+    plan, parts = _map_parts(draw, rows, y, weight)
     drawn = plan.compute(plan.sum(parts))
     order = np.argsort(drawn.y["position"])
     vectors = drawn.y[order]
