@@ -42,7 +42,7 @@ _PERIODS = (
     (7.0, "W", "week"),
     (30.0, "M", "month"),
     (91.0, "Q", "quarter"),
-    (365.0, "Y", "year"),
+    (np.inf, "Y", "year"),  # for any longer span
 )
 METRIC_TEXTS = {
     "accuracy": ("accuracy", "fraction of predictions that are correct"),
@@ -337,9 +337,13 @@ def _average_by_period(by_hour: pd.DataFrame, outputs: Outputs) -> dict[str, Any
     dated = by_hour[by_hour.index.notna()]
     hours = pd.DatetimeIndex(dated.index)
     if not len(hours):
-        return {"period": "", "days": [], "means": []}
+        return {"period": ""}
     n_days = (hours[-1] - hours[0]).total_seconds() / 86_400
-    frequency, period = _choose_period(n_days)
+    frequency, period = next(
+        (frequency, name)
+        for length_days, frequency, name in _PERIODS
+        if n_days / length_days <= _MAX_PERIODS
+    )
     sums = dated.groupby(hours.to_period(frequency).start_time).sum()
     start_days = pd.DatetimeIndex(sums.index).to_numpy("M8[h]").astype(np.int64) / 24  # since 1970
     means = average_terms(sums, outputs)
@@ -350,15 +354,6 @@ def _average_by_period(by_hour: pd.DataFrame, outputs: Outputs) -> dict[str, Any
         "actual": means["actual"].to_numpy(),
         "rows": sums["rows"].to_numpy(np.int64),
     }
-
-
-def _choose_period(n_days: float) -> tuple[str, str]:
-    """Return the frequency and the name of the shortest period that gives few enough points."""
-    for length_days, frequency, name in _PERIODS:
-        if n_days / length_days <= _MAX_PERIODS:
-            return frequency, name
-    _, frequency, name = _PERIODS[-1]
-    return frequency, name
 
 
 # -- thresholds, classes and errors -------------------------------------------------------------
