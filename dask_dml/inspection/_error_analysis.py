@@ -307,14 +307,13 @@ def _summarize(metrics: list[_MetricRow], baseline: str, n_rows: int, outputs: O
     The first of ``metrics`` is the main one. For a quantile, the second is the coverage.
     """
     name, _, model_value, baseline_value = metrics[0]
-    if name == "accuracy":
-        return (
-            f"Its accuracy is {100 * model_value:.1f} % on a test set of {n_rows:,} rows, "
-            f"compared with {100 * baseline_value:.1f} % for the baseline “{baseline}”."
-        )
+
+    def show(value: float) -> str:
+        return f"{100 * value:.1f} %" if name == "accuracy" else format_number(value)
+
     summary = (
-        f"Its {name} is {format_number(model_value)} on a test set of {n_rows:,} rows, "
-        f"compared with {format_number(baseline_value)} for the baseline “{baseline}”."
+        f"Its {name} is {show(model_value)} on a test set of {n_rows:,} rows, "
+        f"compared with {show(baseline_value)} for the baseline “{baseline}”."
     )
     if outputs.quantile is not None:
         _, _, coverage, baseline_coverage = metrics[1]
