@@ -35,7 +35,11 @@ from dask_dml.inspection._effects import (
     stability_index,
 )
 from dask_dml.inspection._profile import Profile, profile
-from dask_dml.inspection._rare_values import compare_rare_categories, compare_rare_numbers
+from dask_dml.inspection._rare_values import (
+    compare_rare_categories,
+    compare_rare_numbers,
+    round_to_float32,
+)
 from dask_dml.inspection._raw_columns import RawColumn
 
 if TYPE_CHECKING:
@@ -397,18 +401,15 @@ def _compare_categories(counts: pd.DataFrame, n_values: Counts) -> tuple[float, 
 
 def _measure_stability(old: Quantiles, new: Quantiles) -> Effect:
     """Return each column's population stability index, binned by the deciles of the old data."""
-    # Without rounding, a value that lies on an edge could change its bin with its dtype.
-    with np.errstate(over="ignore"):
-        old = old._replace(values=old.values.astype(np.float32))
-        new = new._replace(values=new.values.astype(np.float32))
+    old = old._replace(values=round_to_float32(old.values))
+    new = new._replace(values=round_to_float32(new.values))
     results = []
     for j in range(old.values.shape[1]):
         edges = _choose_decile_edges(old.values[:, j], new.values[:, j])
         results.append(
             stability_index(_estimate_histogram(old, j, edges), _estimate_histogram(new, j, edges))
         )
-    size, p_value = np.transpose(results)
-    return Effect(size, p_value)
+    return Effect(*np.transpose(results))
 
 
 def _choose_decile_edges(old_quantiles: Array, new_quantiles: Array) -> Array:

@@ -25,8 +25,8 @@ def compare_rare_numbers(old: Columns, new: Columns) -> Effect:
     """
     old_rare = old.rare_quantiles
     new_rare = new.rare_quantiles
-    old_medians = _round(old.quantiles.values[MEDIAN_RANK])
-    new_medians = _round(new.quantiles.values[MEDIAN_RANK])
+    old_medians = round_to_float32(old.quantiles.values[MEDIAN_RANK])
+    new_medians = round_to_float32(new.quantiles.values[MEDIAN_RANK])
     has_same_median = old_medians == new_medians
     has_rare_in_both = (old_rare.n_values > 0) & (new_rare.n_values > 0)
     effect = Effect(np.full(len(old.names), np.nan), np.ones(len(old.names)))
@@ -49,7 +49,7 @@ def _compare_quantiles(old: Quantiles, new: Quantiles, column: int) -> tuple[flo
     quantile stands for an equal share of its table's values.
     """
     # A quantile stands for the values since the previous one, so the first, the minimum, has none.
-    points = _round(np.array([old.values[1:, column], new.values[1:, column]]))
+    points = round_to_float32(np.array([old.values[1:, column], new.values[1:, column]]))
     distinct_values, n_points = np.unique(points, return_counts=True)
     bin_of_value = assign_to_bins(n_points, _N_BINS)
     value_of_point = np.searchsorted(distinct_values, points)
@@ -129,7 +129,7 @@ def _compare_ordered_bins(old: Array, new: Array) -> tuple[float, float]:
     return stability_index(old, new)[0], float(p_value)
 
 
-def _round(values: Array) -> Array:
+def round_to_float32(values: Array) -> Array:
     """Round to float32, so that a value does not change its bin with its dtype."""
     with np.errstate(over="ignore"):
         return values.astype(np.float32).astype(np.float64)
