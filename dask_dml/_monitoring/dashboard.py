@@ -226,11 +226,6 @@ def _describe_workers(
     return workers
 
 
-def fill_page(pages: Iterable[str] = ()) -> str:
-    """Return the HTML of the page, with ``pages`` in its navigation bar. It fetches its content."""
-    return render("dashboard.html", pages=pages)
-
-
 def _thin_rounds(rounds: Mapping[str, list[Any]]) -> dict[str, list[Any]]:
     """Downsample evenly to at most `_MAX_ROUNDS` rounds, always keeping the last one."""
     stride = max(math.ceil(len(rounds["round"]) / _MAX_ROUNDS), 1)
@@ -244,17 +239,15 @@ class DashboardPlugin(SchedulerPlugin):
     idempotent = True
 
     async def start(self, scheduler: Scheduler) -> None:
-        """Add the page to the scheduler's HTTP server, if it has one."""
+        """Add the page to the scheduler's HTTP server."""
         self._scheduler = scheduler
         self._board = Board()
         self._jobs = JobList(scheduler)
         self._responses: dict[tuple[str, str], str] = {}  # by format and selected fit
         self._cached_s = 0.0
         scheduler.handlers["dml_fit"] = self.dml_fit
-        server = getattr(scheduler, "http_application", None)
-        if server is not None:
-            self._add_routes(server)
-            extend_metrics(scheduler, self._render_metrics)
+        self._add_routes(scheduler.http_application)
+        extend_metrics(scheduler, self._render_metrics)
 
     def _add_routes(self, server: Any) -> None:
         """Serve the page and its JSON, under the same prefix as Dask's dashboard."""
@@ -319,7 +312,7 @@ class _PageHandler(RequestHandler):
         self._pages = pages
 
     def get(self) -> None:
-        self.write(fill_page(self._pages))
+        self.write(render("dashboard.html", pages=self._pages))
 
 
 class _ContentHandler(RequestHandler):

@@ -68,8 +68,8 @@ async def _send(client: Client, history: History) -> None:
 
 async def _add_page(client: Client) -> None:
     # Imported lazily, because local fits do not need the web server code.
-    from dask_dml._monitoring.dashboard import NAME, DashboardPlugin
+    from dask_dml._monitoring.dashboard import DashboardPlugin
 
     await import_on_scheduler(client, DashboardPlugin.__module__)
-    await client.register_plugin(DashboardPlugin(), name=NAME)
+    await client.register_plugin(DashboardPlugin())
     _with_page.add(client)

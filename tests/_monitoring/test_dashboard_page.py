@@ -3,7 +3,7 @@
 import pytest
 from support.browser import open_page
 
-from dask_dml._monitoring.dashboard import fill_page
+from dask_dml._html.rendering import render
 
 # The first request fails, and later ones get an answer that leaves nothing to draw.
 FETCH = """
@@ -17,7 +17,7 @@ window.fetch = async () => {
 
 @pytest.mark.slow
 def test_polling_resumes_after_a_failed_request(tmp_path):
-    (tmp_path / "page.html").write_text(fill_page(), encoding="utf-8")
+    (tmp_path / "page.html").write_text(render("dashboard.html", pages=()), encoding="utf-8")
     with open_page() as page:
         page.add_init_script(FETCH)
         page.goto((tmp_path / "page.html").as_uri())
