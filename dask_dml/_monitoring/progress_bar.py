@@ -9,12 +9,12 @@ import threading
 import time
 import weakref
 from contextvars import copy_context
-from functools import partial
 from typing import TYPE_CHECKING, Any, TextIO
 
 from dask_dml._engine.loop import Event, FitEnded, FitStarted, RoundEnded, RunSpec, StageStarted
 from dask_dml._monitoring.history import format_steps_done
 from dask_dml._utils.config import DELAY_S, is_in_notebook
+from dask_dml._utils.threads import start_thread
 
 if TYPE_CHECKING:
     from tqdm import tqdm
@@ -233,8 +233,7 @@ class _BarHandler(logging.Handler):
             logger.addHandler(self)
         for logger in _DASK_LOGGERS:
             logger.addFilter(_should_log)
-        tick = partial(self._context.copy().run, self._tick)
-        threading.Thread(target=tick, name="dml-progress", daemon=True).start()
+        start_thread(self._tick, "dml-progress")
 
     def end(self) -> None:
         """Stop the timer thread and restore the loggers."""
