@@ -13,6 +13,7 @@ from sklearn.calibration import calibration_curve
 from sklearn.metrics import confusion_matrix, roc_auc_score, roc_curve
 
 from dask_dml._compat.stdlib import ordering_catchers
+from dask_dml._html.formats import format_count
 from dask_dml._partitions.collections.conversion import compute_known_columns
 from dask_dml._utils.pipelines import iter_steps
 from dask_dml.metrics._labels import Label, get_positive_index, is_guess, warn_of_guess
@@ -111,11 +112,12 @@ def _mark_faults(ax: Axes, faults: pd.DataFrame, last_round: int) -> None:
         n_joined = (events["kind"] == "worker-joined").sum()
         label_lines = []
         if len(lost):
-            label_lines.append(f"{_count(len(lost), 'worker')} lost")
-            label_lines.append(f"{_count(lost['recomputed_blocks'].sum(), 'block')} recomputed")
+            n_recomputed = lost["recomputed_blocks"].sum()
+            label_lines.append(f"{format_count(len(lost), 'worker')} lost")
+            label_lines.append(f"{format_count(n_recomputed, 'block')} recomputed")
             label_lines.append(f"+{lost['cost_s'].max():.2f} s")
         if n_joined:
-            label_lines.append(f"{_count(n_joined, 'worker')} joined")
+            label_lines.append(f"{format_count(n_joined, 'worker')} joined")
 
         color = FAULT if len(lost) else JOINED
         ax.axvline(round_number, color=color, linestyle=(0, (4, 3)), linewidth=1.2, zorder=1)
@@ -358,7 +360,3 @@ def _tidy(ax: Axes) -> None:
     ax.spines[["top", "right"]].set_visible(False)
     ax.grid(color="#e5e7eb", linewidth=0.8)
     ax.set_axisbelow(True)
-
-
-def _count(n: int, noun: str) -> str:
-    return f"{n} {noun}" if n == 1 else f"{n} {noun}s"
