@@ -47,6 +47,7 @@ from dask_dml._utils.batches import (
     even_edges,
     group_neighbors,
     iter_batches,
+    split_by_lengths,
 )
 from dask_dml.errors import DataError
 
@@ -308,7 +309,7 @@ class GraphPlan(Plan):
         if block_lengths is None:
             pieces = np.array_split(values, n_blocks)
         else:
-            pieces = np.array_split(values, np.cumsum(block_lengths)[:-1].tolist())
+            pieces = split_by_lengths(values, block_lengths)
         # These tasks change nothing. They give each piece a key, like a chunk of a lazy column.
         return [self.call(np.asarray, piece) for piece in pieces]
 
