@@ -98,9 +98,7 @@ class CandidateFit:
     def run(self) -> dict[str, Any]:
         """Fit and score the candidate on its own, with scikit-learn's code."""
         train, test = self.split
-        options = self.options | {"train": train, "test": test}
-        if self.is_lazy:
-            options["scorer"] = adapt_to_lazy_data(options["scorer"])
+        options = self.options | {"train": train, "test": test, "scorer": self.scorer}
         if not isinstance(train, Selection):
             return fit_and_score(self.estimator, self.X, self.y, **options)
         n_rows = sum(train.row_chunks)
@@ -109,6 +107,11 @@ class CandidateFit:
         for name in ("fit_params", "score_params"):
             options[name] = map_metadata(wrap, self.options[name], n_rows)
         return fit_and_score(self.estimator, wrap(self.X), wrap(self.y), **options)
+
+    def score(self, model: BaseEstimator, X: Any, y: Any, params: Mapping[str, Any]) -> Any:
+        """Score a fitted model as the search would. ``params`` are the scorer's metadata."""
+        error_score = self.options["error_score"]
+        return score_fitted(model, X, y, scorer=self.scorer, params=params, error_score=error_score)
 
     def with_seeds(self) -> CandidateFit:
         """Return a copy in which scikit-learn's estimators get seeds from the global generator.
@@ -136,6 +139,12 @@ class CandidateFit:
     def is_lazy(self) -> bool:
         """Whether the features are computed block by block."""
         return open_rows(self.X).is_lazy
+
+    @property
+    def scorer(self) -> Any:
+        """The search's scorer, in a form that accepts this fit's data."""
+        scorer = self.options["scorer"]
+        return adapt_to_lazy_data(scorer) if self.is_lazy else scorer
 
     @property
     def parameters(self) -> dict[str, Any]:
@@ -291,18 +300,12 @@ class LastStepFit(CandidateFit):
             if result["fit_error"]:
                 result[name] = self._make_error_scores()
             else:
-                result[name] = self._score(model, features, rows)
+                result[name] = self.score(
+                    model, *self._select_arguments(features, rows, "score_params")
+                )
         result["fit_time"] = fitted_s - started_s
         result["score_time"] = time.perf_counter() - fitted_s
         return result
-
-    def _score(self, model: BaseEstimator, features: Any, rows: RowSet) -> Any:
-        X, y, params = self._select_arguments(features, rows, "score_params")
-        scorer = self.options["scorer"]
-        if self.is_lazy:
-            scorer = adapt_to_lazy_data(scorer)
-        error_score = self.options["error_score"]
-        return score_fitted(model, X, y, scorer=scorer, params=params, error_score=error_score)
 
     def _make_error_scores(self) -> Any:
         """Return the score of a failed fit, or a dict of them if there are several metrics."""

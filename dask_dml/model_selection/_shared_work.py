@@ -22,7 +22,6 @@ from sklearn.utils import get_tags
 from dask_dml import compose, decomposition, impute, preprocessing
 from dask_dml._compat.sklearn import (
     is_passthrough_scorer,
-    score_fitted,
 )
 from dask_dml._distributed.cached_data import cache_data
 from dask_dml._inputs.containers import container_of
@@ -48,7 +47,6 @@ from dask_dml.linear_model._penalty_search import (
     get_penalty_parameters,
     search_penalties,
 )
-from dask_dml.metrics._scorer import adapt_to_lazy_data
 from dask_dml.model_selection._candidate_fits import (
     CandidateFit,
     CandidateSteps,
@@ -108,14 +106,7 @@ def fit_together(fits: Sequence[CandidateFit]) -> list[dict[str, Any]] | None:
 
     def score(fitted: BaseEstimator, X: Any, y: Any, sample_weight: Array) -> Any:
         params = {"sample_weight": sample_weight} if weights.is_score_weighted else {}
-        return score_fitted(
-            fitted,
-            X,
-            y,
-            scorer=adapt_to_lazy_data(options["scorer"]) if first.is_lazy else options["scorer"],
-            params=params,
-            error_score=options["error_score"],
-        )
+        return first.score(fitted, X, y, params)
 
     # A metric can come from sums over the rows only if it weights them as the fit does. Otherwise
     # `score` is called.
