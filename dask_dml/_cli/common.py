@@ -7,7 +7,6 @@ import re
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from importlib.util import find_spec
-from itertools import islice
 from typing import Any, TypeVar
 
 import click
@@ -20,6 +19,7 @@ from dask_dml._numerics.blas import blas_environment
 from dask_dml._storage.remote_access import explain_access_errors
 from dask_dml._storage.zarr.overwrite import check_output_file
 from dask_dml._utils.display import plain_json
+from dask_dml._utils.objects import shorten_list
 from dask_dml._utils.paths import without_secrets
 from dask_dml._utils.storage_requests import open_filesystem
 from dask_dml.errors import ClusterError, StoreExistsError
@@ -225,11 +225,8 @@ def _text(value: object) -> str:
         return f"{value:.10g}"
     if isinstance(value, list):
         # Booleans in a list are class labels, so they stay True and False.
-        items = (str(item) if isinstance(item, bool) else _text(item) for item in value)
-        shown = ", ".join(islice(items, _NAMES_SHOWN))
-        if len(value) > _NAMES_SHOWN:
-            return f"{shown}, ... ({len(value)})"
-        return shown or "none"
+        items = [str(item) if isinstance(item, bool) else _text(item) for item in value]
+        return shorten_list(items, _NAMES_SHOWN) or "none"
     if isinstance(value, dict):
         return "; ".join(f"{name}: {_text(item)}" for name, item in value.items())
     return str(value)

@@ -22,6 +22,7 @@ from dask_dml._tables.readers.read_frame import (
     are_table_files,
     open_for_model,
 )
+from dask_dml._utils.objects import shorten_list
 from dask_dml.errors import DataError
 
 
@@ -120,7 +121,7 @@ def require_columns(frame: Any, option: str, names: Sequence[str]) -> None:
     if unknown := [name for name in names if name not in frame.columns]:
         raise click.UsageError(
             f"{option} {unknown[0]}: there is no such column; the columns are "
-            f"{', '.join(map(str, frame.columns[:30]))}"
+            f"{shorten_list(frame.columns)}"
         )
 
 

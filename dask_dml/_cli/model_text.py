@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import textwrap
-from collections.abc import Sequence
 
 from sklearn.base import BaseEstimator
 
 from dask_dml._inputs.raw_input import get_raw_columns
+from dask_dml._utils.objects import shorten_list
 from dask_dml._utils.pipelines import get_wrapped, iter_steps, iter_unwrapped_steps, walk_steps
 
 _WIDTH = 100
 _LABEL_WIDTH = 12
-_MAX_ITEMS = 30
 _WRAPPER_SETTINGS = ("method", "threshold", "best_threshold_", "pos_label", "func", "transformer")
 
 
@@ -23,13 +22,14 @@ def describe_model(model: BaseEstimator) -> str:
     last = steps[-1]
     raw = get_raw_columns(first)
     columns = getattr(first, "feature_names_in_", None) if raw is None else raw.names
+    n_columns = getattr(first, "n_features_in_", None)
     *_, last_with_wrapper = iter_steps(model)
     environment = getattr(last, "environment_", {})
     fields = {
         "steps": _describe_steps(model),
-        "columns": getattr(first, "n_features_in_", None) if columns is None else _shorten(columns),
+        "columns": n_columns if columns is None else shorten_list(columns),
         "features": getattr(last, "n_features_in_", None),
-        "classes": _shorten(getattr(last_with_wrapper, "classes_", ())),
+        "classes": shorten_list(getattr(last_with_wrapper, "classes_", ())),
         "iterations": getattr(last, "n_iter_", None),
         "privacy": ", ".join(f"{k} {v}" for k, v in getattr(last, "privacy_", {}).items()),
         "fitted with": ", ".join(f"{name} {value}" for name, value in environment.items()),
@@ -73,11 +73,6 @@ def _describe_step(step: BaseEstimator) -> str:
 
 def _is_given(value: object) -> bool:
     return value is not None and str(value) != ""
-
-
-def _shorten(items: Sequence[object]) -> str:
-    shown = ", ".join(map(str, items[:_MAX_ITEMS]))
-    return f"{shown}, ... ({len(items):,})" if len(items) > _MAX_ITEMS else shown
 
 
 def _wrap(label: str, value: object, width: int) -> str:
