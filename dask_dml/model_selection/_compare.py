@@ -179,7 +179,7 @@ def _compare(
         models, X, y, splits=splits, pos_label=pos_label, is_lazy=rows.is_lazy
     )
     by_fold = pd.concat(scores, names=["model", "fold"]).drop(columns="quantile", errors="ignore")
-    main_metric = next(name for name in ("log_loss", "rmse", "pinball_loss") if name in by_fold)
+    main_metric = next((name for name in ("rmse", "pinball_loss") if name in by_fold), "log_loss")
     # Reindexing restores the order of the models, and adds an empty row for each that has failed.
     return _summarize(by_fold, splits, main_metric).reindex(list(models))
 

@@ -170,3 +170,10 @@ def test_folds_keep_the_rows_of_a_group_together(cv):
     )
     compared = dml.compare_models({"linear": Ridge()}, rows, "y", cv=cv, groups=groups)
     assert compared["r2"]["linear"] == pytest.approx(expected.mean())
+
+
+def test_no_classifier_needs_to_have_probabilities(orders):
+    models = {"weak": LinearSVC(C=0.01), "strong": LinearSVC()}
+    found = dml.compare_models(models, orders[["amount"]], orders["returned"] == "yes", cv=2)
+    assert found["log_loss"].isna().all()
+    assert (found["accuracy"] > 0.7).all()
