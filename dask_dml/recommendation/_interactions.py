@@ -184,9 +184,7 @@ class Schema:
 
     def to_matrix(self, pieces: Sequence[Entries], shape: tuple[int, int]) -> csr_array:
         """Join entries. The counts of a repeated pair are added, and its ratings are averaged."""
-        rows = np.concatenate([piece.rows for piece in pieces])
-        columns = np.concatenate([piece.columns for piece in pieces])
-        values = np.concatenate([piece.values for piece in pieces])
+        rows, columns, values = map(np.concatenate, zip(*pieces, strict=True))
         # Multiples of 0.5 add up exactly. Other values are sorted, so that the rounding of their
         # sums does not depend on the order of the rows.
         are_sums_exact = np.array_equal(values, np.round(2.0 * values) / 2.0)
