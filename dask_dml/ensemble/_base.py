@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from contextlib import ExitStack, closing
-from dataclasses import fields, replace
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, cast
 
@@ -229,7 +229,7 @@ class TreeEstimator(RunParameters, Estimator):
 
     def _state(self) -> dict[str, Any]:
         state = super()._state()
-        trees = {field.name: getattr(self._ensemble.trees, field.name) for field in fields(Trees)}
+        trees = self._ensemble.trees.arrays
         for name, values in trees.items():
             if values.dtype == np.int64:  # Most values are small, so a narrower dtype saves space.
                 trees[name] = values.astype(np.min_scalar_type(int(values.max(initial=0))))
@@ -252,7 +252,7 @@ class TreeEstimator(RunParameters, Estimator):
         # `_state` has narrowed the dtypes. An empty `Trees` has the ones that the kernels need.
         trees = {
             name: state["trees"][name].astype(empty.dtype)
-            for name, empty in vars(Trees.none()).items()
+            for name, empty in Trees.none().arrays.items()
         }
         binner = Binner(**state["bins"] | {"n_features": self.n_features_in_})
         self._ensemble = Ensemble(binner, Trees(**trees), state["baseline"])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from operator import call
 from typing import Any, Self
@@ -46,7 +46,7 @@ from dask_dml._runtime.party_sums import KEPT, PartySums
 from dask_dml._utils.arrays import mark_run_starts, weights_or_ones
 from dask_dml._utils.batches import batch_slices, even_edges
 from dask_dml._utils.resources import n_cores
-from dask_dml._utils.serialization import check_arrays, require
+from dask_dml._utils.serialization import check_arrays, get_fields, require
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError
 
@@ -359,9 +359,9 @@ class Binner:
             n_features=len(columns),
         )
 
-    def __getstate__(self) -> dict[str, Any]:
+    def __getstate__(self) -> object:
         # Leaving out the cached `layout` makes sure that an unpickled binner is checked.
-        return {field.name: getattr(self, field.name) for field in fields(self)}
+        return get_fields(self)
 
     def _check(self) -> None:
         """Raise ValueError unless every value falls into one of the bins that ``sizes`` counts."""

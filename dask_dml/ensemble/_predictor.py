@@ -236,9 +236,14 @@ class Trees:
         used, columns = np.unique(self.columns, return_inverse=True)
         return used, replace(self, columns=columns.astype(np.int64))
 
+    @property
+    def arrays(self) -> dict[str, NDArray[Any]]:
+        """A new dict of the fields, by their names."""
+        return {field.name: getattr(self, field.name) for field in fields(self)}
+
     def __getstate__(self) -> dict[str, Any]:
         # The cached tables are as large as the trees themselves, and quick to rebuild.
-        return {field.name: getattr(self, field.name) for field in fields(self)}
+        return self.arrays
 
     @cached_property
     def kernel_arrays(self) -> TreeArrays:

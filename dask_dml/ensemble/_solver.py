@@ -5,7 +5,7 @@ Trees are grown in batches, and each request to the workers builds the histogram
 
 from __future__ import annotations
 
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
@@ -67,8 +67,8 @@ class _TreeAppender:
         if not len(trees):
             return added
         if trees is not self._latest:
-            self._buffers = {field.name: getattr(trees, field.name) for field in fields(trees)}
-        arrays = {name: getattr(added, name) for name in self._buffers}
+            self._buffers = trees.arrays
+        arrays = added.arrays
         # The indices of the added trees move past the nodes and bitsets of the others.
         arrays["roots"] = added.roots + np.array([len(trees.columns), 0])
         arrays["children"] = added.children + len(trees.columns)
