@@ -80,7 +80,7 @@ class TreeParameters:
         """An upper bound on the leaves of a tree, which is always finite."""
         return min(self.max_leaf_nodes, self.n_rows / self.min_samples_leaf)
 
-    def get_limits(self, expected_min_gain: float, final_fraction: float = 0.0) -> GrowthLimits:
+    def get_limits(self, expected_min_gain: float, final_fraction: float) -> GrowthLimits:
         """Return the limits for one batch of trees.
 
         Splits that gain less than ``expected_min_gain`` may be postponed. A full tree is finished
@@ -181,13 +181,9 @@ class TreeGrower:
         parameters: TreeParameters,
         limits: GrowthLimits,
         paths: NDArray[np.uint64],
-        n_values: int = 1,
-        max_value: float = np.inf,
+        n_values: int,
+        max_value: float,
     ) -> None:
-        """Start one tree for each of ``paths``, the hashes that seed the trees' random choices.
-
-        Each node has ``n_values`` values. ``max_value`` limits the magnitude of the first.
-        """
         self._parameters = parameters
         self._limits = limits
         self.n_trees = len(paths)

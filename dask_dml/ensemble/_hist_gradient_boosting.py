@@ -402,9 +402,9 @@ class BaseHistGradientBoosting(TreeEstimator):
         if stopping.block_scorer is not None:
             block_scorer = stopping.block_scorer.for_data(n_validation_rows, parties)
             stopping = replace(stopping, block_scorer=block_scorer)
-        has_scorer = stopping.score_name != ""
+        has_scorer = stopping.score_name != ""  # Only early stopping has one.
         scorer_needs_model = has_scorer and stopping.block_scorer is None
-        if self.do_early_stopping_ and scorer_needs_model:
+        if scorer_needs_model:
             parts = self._select_scored_parts(rows, validation, init_step)
             stopping = replace(stopping, score_model=partial(self._score_trees, binner, parts))
 
