@@ -133,18 +133,13 @@ class SumsWithInertias(ClusterSums):
 
 
 @dataclass(frozen=True, slots=True)
-class PartyAssignment(Query[SumsWithInertias]):
+class PartyAssignment(Assignment):
     """An `Assignment` for federated data, which withholds the sums of very small clusters.
 
     A sum over a single sample would reveal that sample. If a block has very few samples in a
     cluster, it therefore reports zeros for that cluster. The total inertia still counts them.
     """
 
-    centers: Array
-    origin: Array
-
-    reads = _ROWS
-    what = "rows assigned to centers"
     is_aggregate = True
 
     def __call__(self, block: Block) -> SumsWithInertias:

@@ -394,7 +394,7 @@ class Splitting(Solver[SplittingState]):
     def start(self) -> SplittingState:
         return SplittingState(centers=self._origin[None])
 
-    def ask(self, state: SplittingState) -> Query[SumsWithInertias]:
+    def ask(self, state: SplittingState) -> PartyAssignment:
         return PartyAssignment(state.centers, self._origin)
 
     def tell(
