@@ -250,7 +250,7 @@ class _TorchEstimator(RunParameters, Estimator):
                 run, summary.total, seed, has_validation_set=X_val is not None
             )
             solver = self._make_solver(
-                recipe, schedule, initial.module, has_validation_set=X_val is not None
+                recipe, schedule, initial, has_validation_set=X_val is not None
             )
             validating_run = self._add_validation(
                 run, X_val, y_val, training=rows, recipe=recipe, summary=summary.total
@@ -446,9 +446,13 @@ class _TorchEstimator(RunParameters, Estimator):
         return replace(schedule, max_replicas=n_replicas, max_local_steps=local_steps)
 
     def _make_solver(
-        self, recipe: Recipe, schedule: BlockSchedule, module: Module, has_validation_set: bool
+        self,
+        recipe: Recipe,
+        schedule: BlockSchedule,
+        initial: _InitialModule,
+        has_validation_set: bool,
     ) -> NetworkSolver:
-        replica = Replica(module)
+        replica = Replica(initial.module)
         vector = replica.flatten()
         end_of_fit = 1.0 + self.epochs * schedule.n_steps  # Steps are counted from 1.
         decay_interval = (1.0 - _DECAY_FRACTION) * end_of_fit, end_of_fit
@@ -459,7 +463,7 @@ class _TorchEstimator(RunParameters, Estimator):
             embeddings=tuple((span, len(table)) for table, span in replica.locate_embeddings()),
             decay=decay_interval if self.lr_scheduler is None else None,
         )
-        momentum = _choose_outer_momentum(replica, vector, n_replicas=len(schedule.groups[0]))
+        momentum = _choose_outer_momentum(initial.probe, vector, n_replicas=len(schedule.groups[0]))
         eta = float(self.learning_rate)
         if query.decay is not None and not self.early_stopping:
             # Keep the mean rate at `learning_rate`. Early stopping seldom reaches the decay.
@@ -583,14 +587,14 @@ class _TorchEstimator(RunParameters, Estimator):
         self._takes_ids = bool(state["takes_ids"])
 
 
-def _choose_outer_momentum(replica: Replica, vector: NDArray[Any], n_replicas: int) -> NDArray[Any]:
-    """Return the momentum between rounds, for each entry of the replica's ``vector``."""
+def _choose_outer_momentum(probed: Probe, vector: NDArray[Any], n_replicas: int) -> NDArray[Any]:
+    """Return the momentum between rounds, for each entry of a replica's ``vector``."""
     # The average of R replicas should move R times as far as one. A higher learning rate gives
     # a factor of sqrt(R), and momentum m gives another of 1 / (1 - m). Buffers, such as running
     # means, come last in the vector and get no momentum.
     needed_momentum = 1.0 - 1.0 / math.sqrt(n_replicas)
     momentum = np.zeros_like(vector)
-    momentum[: replica.n_parameters] = min(needed_momentum, _MAX_OUTER_MOMENTUM)
+    momentum[: probed.n_trainable] = min(needed_momentum, _MAX_OUTER_MOMENTUM)
     return momentum
 
 

@@ -91,11 +91,6 @@ class Replica:
             if id(buffer) not in frozen and _may_change(buffer)
         ]
 
-    @property
-    def n_parameters(self) -> int:
-        """The number of values before the buffers."""
-        return sum(tensor.numel() for tensor in self.parameters)
-
     def _locate(self) -> Iterator[tuple[Tensor, slice]]:
         """Yield each tensor that training changes, and its slice of the vector."""
         buffers = dict(self.module.named_buffers(remove_duplicate=False))
