@@ -13,7 +13,6 @@ from dataclasses import dataclass, replace
 from typing import Any, Protocol, TypeAlias, TypeVar
 
 from dask_dml._engine.query import Block
-from dask_dml._engine.sums import count_bytes
 from dask_dml._transport.message import Message
 from dask_dml._transport.progress import SweepLog
 from dask_dml._transport.rendezvous import Peer, View
@@ -153,7 +152,7 @@ class Registration:
         refreshed. A peer that does not reply is also reported, so that it is marked as inactive.
         """
         reply: Message | None = None
-        transfer_s = count_bytes(dict(message.arrays)) / _MIN_BYTES_PER_S
+        transfer_s = message.nbytes / _MIN_BYTES_PER_S
         for _ in range(n_tries):
             reply = yield SendMessage(
                 peer.address, message, self.view.reply_s + hold_s + transfer_s

@@ -347,13 +347,10 @@ class PeerRunner:
         else:
             reply = self._transport.call(to, message, timeout_s)
         if not isinstance(self._transport, LocalTransport):
-            self._count_traffic(message)
+            self.nbytes += message.nbytes
             if reply is not None:
-                self._count_traffic(reply)
+                self.nbytes += reply.nbytes
         return reply
-
-    def _count_traffic(self, message: Message) -> None:
-        self.nbytes += sum(array.nbytes for array in message.arrays.values())
 
 
 @dataclass(frozen=True, slots=True, eq=False)

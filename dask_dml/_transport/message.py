@@ -31,6 +31,11 @@ class Message:
     values: Mapping[str, Any] = field(default_factory=dict)
     arrays: Mapping[str, NDArray[Any]] = field(default_factory=dict)
 
+    @property
+    def nbytes(self) -> int:
+        """The size of the arrays."""
+        return sum(array.nbytes for array in self.arrays.values())
+
 
 # Computes the reply to a message. A transport may call it concurrently from its own threads.
 Handler: TypeAlias = Callable[[Message], Message]

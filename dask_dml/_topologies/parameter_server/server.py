@@ -365,7 +365,7 @@ class ServerHost:
         """Count an update that the state has accepted, and queue it for the replica."""
         self._n_updates += 1
         self._unconfirmed.append(message)
-        self._bytes_since_snapshot += sum(array.nbytes for array in message.arrays.values())
+        self._bytes_since_snapshot += message.nbytes
         self.state.log_sweeps(self._registration.sweep_log)
         if self._n_updates % _MAX_REPLICA_LAG == 0:
             # Refresh the membership now and then, because another host may have finished the fit
