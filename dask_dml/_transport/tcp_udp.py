@@ -50,25 +50,39 @@ def open_port(host: str) -> socket.socket:
         raise TransportError(f"no port can be opened on {host!r}: {error}") from error
 
 
-class TCPClient:
-    """Sends messages over pooled TCP connections to processes that share a secret key.
+class TCPTransport(Transport):
+    """Exchanges messages over pooled TCP connections with processes that share a secret key.
 
     The receiver serves each connection with a blocking thread, which has lower latency for short
     messages than an event loop. A connection starts with a handshake in which each side sends a MAC
     to prove that it knows the key.
 
-    ``tls`` is the cluster's client-side TLS context.
+    - ``server_tls``, ``client_tls``: the cluster's TLS contexts, if it uses TLS.
+    - ``dropped``: an attribute that counts the dropped messages by reason.
     """
 
-    def __init__(self, key: bytes, tls: ssl.SSLContext | None = None) -> None:
+    def __init__(
+        self,
+        host: str,
+        handler: Handler,
+        key: bytes,
+        server_tls: ssl.SSLContext | None = None,
+        client_tls: ssl.SSLContext | None = None,
+    ) -> None:
+        self._handler = handler
         self._authenticator = MessageAuthenticator(key)
-        self._client_tls = tls
+        self._server_tls = server_tls
+        self._client_tls = client_tls
         self._lock = threading.Lock()
         self._is_closed = False
-        self._open: set[socket.socket] = set()
+        self._listener = open_port(host)
+        self._open = {self._listener}
         # Open connections that are not in use, keyed by the remote address.
         self._idle: defaultdict[str, list[socket.socket]] = defaultdict(list)
         self._connection_errors: dict[str, str] = {}
+        self.address = f"{host}|{self._listener.getsockname()[1]}"
+        self.dropped: Counter[str] = Counter()
+        threading.Thread(target=self._accept, name="dml-tcp", daemon=True).start()
 
     def call(self, to: str, message: Message, timeout_s: float) -> Message | None:
         """Send a message and return the reply; see `Transport.call`."""
@@ -154,31 +168,6 @@ class TCPClient:
         with suppress(OSError):  # the other side may have closed it
             connection.shutdown(socket.SHUT_RDWR)
         connection.close()
-
-
-class TCPTransport(TCPClient, Transport):
-    """A TCP client that also serves incoming requests, over TLS if the cluster uses it.
-
-    - ``server_tls``, ``client_tls``: the cluster's TLS contexts.
-    - ``dropped``: an attribute that counts the dropped messages by reason.
-    """
-
-    def __init__(
-        self,
-        host: str,
-        handler: Handler,
-        key: bytes,
-        server_tls: ssl.SSLContext | None = None,
-        client_tls: ssl.SSLContext | None = None,
-    ) -> None:
-        super().__init__(key, client_tls)
-        self._handler = handler
-        self._server_tls = server_tls
-        self._listener = open_port(host)
-        self._open.add(self._listener)
-        self.address = f"{host}|{self._listener.getsockname()[1]}"
-        self.dropped: Counter[str] = Counter()
-        threading.Thread(target=self._accept, name="dml-tcp", daemon=True).start()
 
     def _accept(self) -> None:
         while not self._is_closed:
