@@ -369,7 +369,12 @@ def is_shared(scheduler: Scheduler, worker: WorkerState, callers: Iterable[str] 
 def can_recompute_data(results: Iterable[TaskState], worker: WorkerState) -> bool:
     """Whether no scattered data would be needed in vain if a worker lost some results."""
     lost = _walk_back(results, lambda task: {worker}.issuperset(task.who_has or ()))
-    return not any(task.run_spec is None or task.has_lost_dependencies for task in lost)
+    return all(map(_has_recipe, lost))
+
+
+def _has_recipe(task: TaskState) -> bool:
+    """Whether a task is no scattered data, and has no such input that Dask has since released."""
+    return task.run_spec is not None and not task.has_lost_dependencies
 
 
 def collect_ancestors(scheduler: Scheduler, key: Key) -> dict[Key, object] | None:
@@ -377,8 +382,7 @@ def collect_ancestors(scheduler: Scheduler, key: Key) -> dict[Key, object] | Non
     if key not in scheduler.tasks:
         return None
     tasks = _walk_back([scheduler.tasks[key]])
-    is_scattered = any(task.run_spec is None for task in tasks)
-    return None if is_scattered else {task.key: task.run_spec for task in tasks}
+    return {task.key: task.run_spec for task in tasks} if all(map(_has_recipe, tasks)) else None
 
 
 def describe_task(task: TaskState) -> str:

@@ -448,6 +448,16 @@ def test_a_recipe_makes_computed_keys_again_and_leaves_out_scattered_ones(chief,
         np.testing.assert_array_equal(value, np.arange(40)[10 * number : 10 * number + 10] ** 2)
 
 
+def test_a_result_whose_scattered_input_was_released_has_no_recipe(chief, watch, until):
+    (scattered,) = chief.scatter([np.arange(7)])
+    child = chief.submit(np.sum, scattered)
+    child.result(timeout=DEADLINE_S)
+    key = scattered.key
+    scattered.release()
+    until(lambda: not chief.who_has().get(key), "the release of the input")
+    assert not watch.recipe([child.key])
+
+
 # -- start and end --------------------------------------------------------------------------
 
 
