@@ -309,7 +309,7 @@ def _test_local(
     def test_from(start: int) -> T:
         part = slice(start, start + _PART_ROWS)
         part_weight = take_optional(weight, part)
-        return test_part(start, safe_indexing(X, part), y[part], part_weight, n_parts=len(starts))
+        return test_part(start, safe_indexing(X, part), y[part], part_weight)
 
     with ThreadPoolExecutor(n_cores()) as pool:
         return list(pool.map(test_from, starts))
@@ -325,11 +325,10 @@ def _map_parts(
     X = rows.container.collection
     arrays = align_row_chunks(**lazy_arrays(X=open_blocks(X), y=y, sample_weight=weight))
     chunks = dict(zip(arrays, plan.add_chunks(*arrays.values()), strict=True))
-    n_parts = len(chunks["X"])
     plan.set_block_sizes(known_lengths(arrays["X"]), n_columns=math.prod(arrays["y"].shape[1:]))
     # The model is a task of its own, so that it is sent to each worker only once.
-    shared_function = plan.call(unchanged, partial(test_part, n_parts=n_parts))
-    weights = chunks.get("sample_weight", [None] * n_parts)
+    shared_function = plan.call(unchanged, test_part)
+    weights = chunks.get("sample_weight", [None] * len(chunks["X"]))
     parts = zip(chunks["X"], chunks["y"], weights, strict=True)
     outcomes = [
         plan.call(call, shared_function, number, *part) for number, part in enumerate(parts)
@@ -346,7 +345,6 @@ def _test_part(
     steps: FittedSteps,
     names: Sequence[Any],
     target_name: str | None,
-    n_parts: int,
 ) -> _Outcome:
     """Apply the model to one chunk of the test set, sum the results by category, and sample rows.
 
@@ -371,12 +369,10 @@ def _test_part(
     features = table[steps.select_columns(table.columns)]
 
     def draw(rows: NDArray[np.intp], max_rows: int) -> _RankedRows:
-        positions, ranks = _draw_sample_rows(len(rows), number, n_parts, _SAMPLE_ROWS)
-        kept = rows[positions[:max_rows]]
+        positions, ranks = _draw_sample_rows(len(rows), number, max_rows)
+        kept = rows[positions]
         like = safe_indexing(X, slice(1))
-        return _RankedRows(
-            ranks[:max_rows], features.iloc[kept], y[kept], like, len(rows), max_rows
-        )
+        return _RankedRows(ranks, features.iloc[kept], y[kept], like, len(rows), max_rows)
 
     summary["sample"] = draw(np.arange(len(y)), _SAMPLE_ROWS)
     summary["strata"] = {}
@@ -441,7 +437,6 @@ def _sample_part(
     *,
     names: Sequence[Any],
     max_rows: int,
-    n_parts: int,
 ) -> _RankedRows | None:
     """Draw rows of one chunk. Their ``y`` is a record of position, target and weight."""
     if not len(y):
@@ -452,7 +447,7 @@ def _sample_part(
             f"X must be a table or a matrix of at most {_MAX_COLUMNS:,} columns to be shuffled, "
             f"found shape {np.shape(cast(ArrayLike, X))}: pass the raw columns and a pipeline"
         )
-    kept, ranks = _draw_sample_rows(len(y), number, n_parts, max_rows)
+    kept, ranks = _draw_sample_rows(len(y), number, max_rows)
     vectors = np.empty(
         len(kept), [("position", np.int64), ("y", y.dtype, y.shape[1:]), ("weight", float)]
     )
@@ -463,17 +458,13 @@ def _sample_part(
     return _RankedRows(ranks, table.iloc[kept], vectors, like, len(y), max_rows)
 
 
-def _draw_sample_rows(
-    n_rows: int, number: int, n_parts: int, max_rows: int
-) -> tuple[NDArray[np.intp], Array]:
+def _draw_sample_rows(n_rows: int, number: int, max_rows: int) -> tuple[NDArray[np.intp], Array]:
     """Return the rows that chunk ``number`` offers for the sample, and their random keys."""
     # Each row gets a random key, and the rows with the smallest keys across all chunks form a
     # uniform sample. The seed is deliberately unusual. Example data is often generated with a seed
     # such as 0, and with the same seed the keys could equal the data's first column.
     keys = np.random.default_rng([_SAMPLE_SEED, number]).random(n_rows)
-    # A chunk offers far more than its average contribution, since it may be larger than others.
-    n_kept = min(max_rows, 20 * max_rows // n_parts + 50)
-    kept = np.argsort(keys)[:n_kept]
+    kept = np.argsort(keys)[:max_rows]  # After a filter, one chunk may have all the rows.
     return kept, keys[kept]
 
 

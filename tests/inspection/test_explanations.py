@@ -159,6 +159,19 @@ def test_permutation_importance_is_that_of_scikit_learn(model, scoring):
             assert own.columns == list(X)
 
 
+def test_permutation_importance_scores_all_rows_that_a_filter_has_left_in_one_partition(model):
+    lengths = set()
+
+    def score(model, rows, y):
+        lengths.add(len(rows))
+        return 0.0
+
+    table = X.assign(late=LATE)
+    frame = dd.from_map(lambda stop: table[:stop], [N] + [0] * 39, meta=table[:0])
+    permutation_importance(model, frame, "late", scoring=score, n_repeats=1, max_samples=N)
+    assert lengths == {N}
+
+
 def test_permutation_importance_reads_a_large_table_once_and_scores_a_sample(model):
     reads = []
     lengths = set()
