@@ -200,8 +200,9 @@ class Profile(Printed):
             fractions = counts / np.maximum(counts.sum(axis=1, keepdims=True), 1)
             self.class_fractions = pd.DataFrame(fractions, block_index, class_counts.columns)
         self.outliers = _detect_outliers(features, response, class_counts, labels)
+        described = raw_columns or {column.name: column.raw for column in shown_columns}
         categorical = {
-            name: each.counts for name, each in self._raw_columns.items() if each.kind == "category"
+            name: each.counts for name, each in described.items() if each.kind == "category"
         }
         self.categories = _tabulate_categories(categorical, self.n_rows)
         self.times = self._list_times()
@@ -536,7 +537,7 @@ def _profile_at_parties(dataset: JoinedRows) -> Profile:
             counts = counts.rename(index=dict(enumerate(parties)))
         elif y is not None:
             response = describe(_select_target, [dataset.target or "y"])
-    result = Profile(
+    return Profile(
         dataset.url,
         features,
         response,
@@ -545,9 +546,6 @@ def _profile_at_parties(dataset: JoinedRows) -> Profile:
         omissions=omissions,
         shown_columns=_list_columns(features, dataset._raw_columns),
     )
-    category_counts = _count_categories(features, dataset._raw_columns)
-    result.categories = _tabulate_categories(category_counts, dataset.n_rows)
-    return result
 
 
 def _count_categories(features: Columns, stored: RawColumns) -> dict[str, pd.Series[int]]:

@@ -66,6 +66,7 @@ def test_a_store_of_features_is_shown_like_its_table(target, tmp_path):
     assert set(stored.index) == set(table) - {target}
     np.testing.assert_allclose(stored["explains"], raw["explains"], atol=0.01)
     assert stored["values"]["status"] == raw["values"]["status"]
+    assert dml.profile(store).categories["count"]["status", "refund"] == LATE.sum()
 
 
 def test_the_target_is_averaged_over_the_bars_of_a_column():
