@@ -87,7 +87,7 @@ def get_penalty_parameters(model: Any) -> tuple[str, ...]:
     # that were fitted on data that includes the test set. Without a penalty, any coefficient that
     # the training set does not determine would keep that initial value.
     is_unpenalized = (
-        getattr(model, "alpha", 1) == 0
+        np.any(np.asarray(getattr(model, "alpha", 1)) == 0)
         or getattr(model, "C", 1) == np.inf
         or getattr(model, "penalty", "l2") is None
     )

@@ -341,3 +341,14 @@ def test_stored_results_without_training_scores_are_not_used_for_them(rows, tmp_
     search = GridSearchCV(sk.Ridge(), {"alpha": [1.0, 2.0]}, cv=2, checkpoint=tmp_path).fit(*rows)
     search.set_params(return_train_score=True).fit(*rows)
     assert np.isfinite(search.cv_results_["mean_train_score"]).all()
+
+
+def test_a_search_takes_a_penalty_for_each_target():
+    rng = np.random.default_rng(0)
+    features = rng.normal(size=(200, 3))
+    targets = features[:, :2] + rng.normal(size=(200, 2))
+    grid = {"alpha": [np.array([1.0, 200.0]), np.array([300.0, 0.0])]}
+    ours = GridSearchCV(Ridge(), grid).fit(features, targets)
+    reference = theirs.GridSearchCV(sk.Ridge(), grid)
+    expected = reference.fit(features, targets).cv_results_["mean_test_score"]
+    np.testing.assert_allclose(ours.cv_results_["mean_test_score"], expected, atol=1e-6)
