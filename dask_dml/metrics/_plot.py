@@ -106,7 +106,8 @@ def plot_history(
 
 def _mark_faults(ax: Axes, faults: pd.DataFrame, last_round: int) -> None:
     """Draw a labeled line at each round in which workers left or joined."""
-    rounds: Any = faults[faults["round"] >= 0].groupby("round")
+    is_change = faults["kind"].isin(["worker-lost", "worker-joined"])
+    rounds: Any = faults[is_change & (faults["round"] >= 0)].groupby("round")
     for i, (round_number, events) in enumerate(rounds):
         lost = events[events["kind"] == "worker-lost"]
         n_joined = (events["kind"] == "worker-joined").sum()

@@ -64,6 +64,11 @@ def test_faults_are_marked_where_they_were_noticed(ax):
     assert texts(ax) == ["1 worker lost\n8 blocks recomputed\n+0.45 s", "1 worker joined"]
 
 
+def test_a_mere_suspicion_leaves_no_mark(ax):
+    plot_history(HISTORY, FAULTS.assign(kind="worker-suspected"), ax)
+    assert len(ax.lines) == 1
+
+
 def test_no_faults_leave_no_mark(ax):
     plot_history(HISTORY, FAULTS[:0], ax)
     assert len(ax.lines) == 1
