@@ -76,6 +76,8 @@ class Board:
             # The search shares these lists of rounds, and keeps them when the fit is pushed out.
             curves = self._fits[fit["outer_id"]]["curves"]
             curves.setdefault(fit["candidate"], fit["rounds"])
+            if len(curves) > _MAX_CURVES:
+                del curves[next(iter(curves))]
         while len(self._fits) > _MAX_FITS:
             # A search must not be pushed out by its own fits.
             oldest = next(run for run in self._fits if run != fit["outer_id"])
@@ -185,12 +187,11 @@ class Board:
             {**fault, "is_severe": fault["kind"] in WARNING_KINDS}
             for fault in (*fit["faults"], *unreported)
         ]
-        curves = list(fit["curves"].items())[-_MAX_CURVES:]
         return fit | {
             "faults": faults,
             "workers": _describe_workers(fit, faults, present, end_s),
             "rounds": _thin_rounds(fit["rounds"]),
-            "curves": {name: _thin_rounds(rounds) for name, rounds in curves},
+            "curves": {name: _thin_rounds(rounds) for name, rounds in fit["curves"].items()},
         }
 
 
