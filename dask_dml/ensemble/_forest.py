@@ -182,7 +182,7 @@ class BaseForest(TreeEstimator):
         self._check_warm_start_rows(training)
         self._oob_loss, r2 = training.state.sums.tolist()
         self.oob_score_ = 1.0 - self._oob_loss if is_classifier(self) else r2
-        vars(self).pop(self._oob_name, None)  # out-of-bag predictions of an earlier fit
+        self.__dict__.pop(self._oob_name, None)  # out-of-bag predictions of an earlier fit
         if self.oob_score:
             self._keep_out_of_bag_predictions(training)
         self._check_bootstrap(training)

@@ -71,7 +71,7 @@ class Derivatives(NamedTuple):
 
 
 @dataclass(frozen=True)
-class BoostingSums:
+class BoostingSums(Payload):
     """The loss of the current ensemble, and statistics of its gradients; see `store_gradients`."""
 
     # Both arrays have two entries: the sum over the training set, then over the validation set.
@@ -91,10 +91,6 @@ class BoostingSums:
             magnitudes=self.magnitudes + other.magnitudes,
             scores=add_all(self.scores, other.scores),
         )
-
-    @property
-    def nbytes(self) -> int:
-        return self.loss.nbytes * 2 + self.gradient_stats.nbytes + self.magnitudes.nbytes
 
     @property
     def means(self) -> Array:
