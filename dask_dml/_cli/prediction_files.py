@@ -38,8 +38,7 @@ def write_frames(path: str | Path, frames: Iterator[pd.DataFrame]) -> int:
     new one is complete. A .npy file gets only the "prediction" column, with shape (n,). If there is
     no such column, it gets all columns, with shape (n, K).
 
-    Raises DataError if text predictions are written to .npy, and IngestError if the suffix is
-    .parquet but pyarrow is not installed.
+    Raises DataError if text predictions are written to .npy.
     """
     lengths: list[int] = []
 
