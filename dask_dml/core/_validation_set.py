@@ -34,7 +34,7 @@ def warn_of_first_round(estimator: object, has_given_set: bool) -> None:
             "its last step pipeline[:-1].transform(X_val)"
         )
     warn_at_call_site(
-        f"only the first round of {type(estimator).__name__} helped: no later one did better on "
-        f"the validation set. {advice}",
+        f"early stopping has kept only the first round of {type(estimator).__name__}, because no "
+        f"later one did better on the validation set. {advice}",
         DataWarning,
     )

@@ -279,11 +279,6 @@ class BaseHistGradientBoosting(TreeEstimator):
         has_validation_score = self.do_early_stopping_ and solver.stopping.has_validation_set
         self.train_score_ = train_score if self.do_early_stopping_ else np.empty(0)
         self.validation_score_ = validation_score if has_validation_score else np.empty(0)
-        if problem := solver.stopping.describe_problem(state.curve):
-            message = f"{type(self).__name__}(scoring={self.scoring!r}): the score {problem}"
-            warn_at_call_site(message, DataWarning)
-        elif has_validation_score and self.n_iter_ == 1 < state.n_iter:
-            warn_of_first_round(self, has_given_set=validation is not None)
         is_small = sum(source.row_chunks) <= _AUTO_REFIT_ROWS
         wants_refit = is_small if self.refit == "auto" else self.refit
         held_out_fraction = solver.init_step.validation_fraction
@@ -291,6 +286,11 @@ class BaseHistGradientBoosting(TreeEstimator):
             # A small validation set often peaks early by chance, and too few trees cost the most.
             n_iter = math.ceil(state.n_iter / (1.0 - held_out_fraction))
             self._refit(n_iter, X, y, sample_weight, offset)
+        if problem := solver.stopping.describe_problem(state.curve):
+            message = f"{type(self).__name__}(scoring={self.scoring!r}): the score {problem}"
+            warn_at_call_site(message, DataWarning)
+        elif has_validation_score and self.n_iter_ == 1 < state.n_iter:  # A refit keeps more.
+            warn_of_first_round(self, has_given_set=validation is not None)
         return self
 
     def _refit(

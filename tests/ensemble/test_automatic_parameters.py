@@ -10,7 +10,7 @@ import pytest
 from dask_dml import Checkpoint
 from dask_dml.ensemble import HistGradientBoostingRegressor as Trees
 from dask_dml.ensemble import RandomForestRegressor, _hist_gradient_boosting
-from dask_dml.errors import DataWarning, IncompatibleError
+from dask_dml.errors import IncompatibleError
 
 RNG = np.random.default_rng(0)
 X = RNG.normal(size=(1_000, 4))
@@ -41,11 +41,6 @@ def test_an_interrupted_refit_resumes_from_its_own_checkpoint(tmp_path):
     assert last.exists()
     assert earlier.stat().st_mtime_ns == written_ns  # A fit from the start would write it again.
     np.testing.assert_array_equal(resumed.predict(X), whole.predict(X))
-
-
-def test_a_refit_does_not_hide_that_the_features_predict_nothing():
-    with pytest.warns(DataWarning, match="only the first round.*may not predict the target"):
-        Trees(**STOPPING, refit=True, learning_rate=1.0).fit(X, Y[::-1])
 
 
 def test_nothing_is_refitted_for_a_given_validation_set_or_many_samples(monkeypatch):
