@@ -154,8 +154,8 @@ class Cells:
     @classmethod
     def of_labels(cls, labels: ChunkedColumn) -> Cells:
         """Count the labels in one pass. Missing labels are a class too."""
-        found, sizes = zip(*labels.summarize(_count_labels), strict=True)
-        codes, classes = _factorize(np.concatenate(list(filter(len, found)) or found))
+        by_chunk, sizes = zip(*labels.summarize(_count_labels), strict=True)
+        codes, classes = _factorize(np.concatenate(list(filter(len, by_chunk)) or by_chunk))
         return cls(labels, classes, codes, np.concatenate(sizes), list(map(len, sizes)))
 
     @property

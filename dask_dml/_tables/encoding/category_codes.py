@@ -191,8 +191,8 @@ class UnknownCategories:
     def complete_meta(self, findings: Sequence[Sequence[pd.Series[Any]]]) -> pd.DataFrame:
         """Return an empty frame with the sorted categories that `inspect` has found."""
         meta: pd.DataFrame = self.frame._meta.copy()
-        for column, found in zip(self.columns, zip(*findings, strict=True), strict=True):
-            categories = pd.concat(found).drop_duplicates().sort_values()
+        for column, by_partition in zip(self.columns, zip(*findings, strict=True), strict=True):
+            categories = pd.concat(by_partition).drop_duplicates().sort_values()
             meta.isetitem(column, pd.Categorical([], categories))
         return meta
 
