@@ -13,9 +13,7 @@ import time
 from pathlib import Path
 
 import numpy as np
-from costs import PeakMemory
 from figures import Figure, Part
-from growth import seconds_of
 
 MONTHS = 12
 MONTH_ROWS = 1_650_000  # 180 MB
@@ -66,6 +64,9 @@ def seconds_of_duckdb(folder: Path) -> float:
 
 def bench_months(scale: float, python: str) -> Part:
     """Ingest 12 files on two workers of 1 GB, leaving out ids."""
+    # DuckDB's interpreter runs this file too, and lacks our package, which these import.
+    from costs import PeakMemory
+    from growth import seconds_of
     from works import cluster
 
     import dask_dml as dml
