@@ -225,15 +225,17 @@ def bench_client(scale: float) -> Part:
     """Time the same fits and searches with a client, whose cluster shares this machine's cores."""
 
     def time_cases() -> list[float]:
-        fits = (prepare_fit("dask_dml", case) for case in CASES)
-        return [statistics.median(time_with_workers(fit) for _ in range(N_TURNS)) for fit in fits]
+        return [time_fit(prepare_fit("dask_dml", case), read_cpu_s)[0] for case in CASES]
 
-    def time_with_workers(fit: Callable[[], object]) -> float:
-        return time_fit(fit, read_cpu_s)[0]
-
-    alone_s = time_cases()
-    with cluster():
-        with_client_s = time_cases()
+    # The two take turns, since a shared machine's speed changes from one minute to the next.
+    turns_alone_s = []
+    turns_with_client_s = []
+    for _ in range(N_TURNS):
+        turns_alone_s.append(time_cases())
+        with cluster():
+            turns_with_client_s.append(time_cases())
+    alone_s = map(statistics.median, zip(*turns_alone_s, strict=True))
+    with_client_s = map(statistics.median, zip(*turns_with_client_s, strict=True))
     figures = []
     for case, cpu_s, reference_s in zip(CASES, with_client_s, alone_s, strict=True):
         what = f"{case.describe()}, CPU time with a client over without"
