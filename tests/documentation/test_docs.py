@@ -28,6 +28,7 @@ PAGES = [page for page in (ROOT / "README.md", *GUIDES) if EXAMPLE.search(page.r
 
 @pytest.mark.slow(ci_cases=4)
 @pytest.mark.filterwarnings("ignore:.* needs counts in bins from the parties")  # as its page says
+@pytest.mark.filterwarnings("ignore:.* discloses the target to all of")  # likewise
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
 def test_the_examples_of_a_page_run(page, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
