@@ -48,7 +48,8 @@ def events():
     n_rows = 120
     columns = {
         "order_id": np.arange(n_rows),
-        "ordered_at": np.datetime64("2024-01-01", "s") + rng.integers(12, size=n_rows) * 86_400,
+        "ordered_at": np.datetime64("2024-01-01", "s")
+        + rng.integers(12, size=n_rows).astype("m8[D]"),
         "merchant": pd.array(rng.choice(["a", "b", "c", None], n_rows), "str"),
         "country": pd.array(rng.choice(["DE", "FR", "US", None], n_rows), "str"),
         "returned": rng.choice([0.0, 1.0, np.nan], n_rows, p=[0.5, 0.4, 0.1]),
