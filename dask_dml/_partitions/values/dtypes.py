@@ -787,7 +787,7 @@ def read_categories(column: pd.Series[Any]) -> tuple[NDArray[np.int32], pa.Large
     # Among other types, several categories can have the same name, such as 1 and "1".
     if categories.inferred_type not in ("string", "integer") or names.null_count:
         code_of_category, names = encode_text(names)
-        codes = np.append(code_of_category, np.int32(-1)).take(codes)
+        codes = np.append(code_of_category.astype(np.intp), -1).take(codes)
     return codes.astype(np.int32), names
 
 
