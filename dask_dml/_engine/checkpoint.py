@@ -118,11 +118,16 @@ class Checkpoint:
         return f"Checkpoint(store={without_secrets(repr(self.store))}, {rest})"
 
 
+def as_checkpoint(checkpoint: Checkpoint | str | Path) -> Checkpoint:
+    """Return the settings that a ``checkpoint`` parameter stands for."""
+    return checkpoint if isinstance(checkpoint, Checkpoint) else Checkpoint(checkpoint)
+
+
 def nest_checkpoint(checkpoint: Checkpoint | str | Path | None, name: str) -> Checkpoint | None:
     """Return the checkpoint of a further fit, in a subfolder of that of the first."""
     if checkpoint is None:
         return None
-    outer = checkpoint if isinstance(checkpoint, Checkpoint) else Checkpoint(checkpoint)
+    outer = as_checkpoint(checkpoint)
     return replace(outer, store=f"{str(outer.store).rstrip('/')}/{name}")
 
 

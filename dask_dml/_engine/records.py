@@ -7,7 +7,7 @@ from pathlib import Path
 
 import numpy as np
 
-from dask_dml._engine.checkpoint import Checkpoint
+from dask_dml._engine.checkpoint import Checkpoint, as_checkpoint
 from dask_dml._storage.zarr.atomic_write import load_arrays, save_arrays
 from dask_dml._storage.zarr.locations import StoreLocation, list_names, remove, resolve_location
 from dask_dml._storage.zarr.overwrite import check_checkpoint_folder
@@ -57,7 +57,7 @@ class ZarrRecords:
 
 def open_records(checkpoint: Checkpoint | str | Path) -> ZarrRecords:
     """Return the store that a search's ``checkpoint`` names."""
-    settings = checkpoint if isinstance(checkpoint, Checkpoint) else Checkpoint(checkpoint)
+    settings = as_checkpoint(checkpoint)
     location = resolve_location(resolve_path(settings.store), settings.storage_options)
     check_checkpoint_folder(location)
     return ZarrRecords(location)

@@ -12,6 +12,7 @@ from dask_dml._engine.checkpoint import (
     Checkpoint,
     Replicator,
     StateKeeper,
+    as_checkpoint,
     describe_restart,
 )
 from dask_dml._engine.identity import FitIdentity
@@ -62,7 +63,7 @@ class Resumption:
 
         driver = current_driver()
         return CheckpointManager(
-            location if isinstance(location, Checkpoint) else Checkpoint(location),
+            as_checkpoint(location),
             identity=self._identify_fit(source),
             run_id=history.run_id,
             log=history,
