@@ -19,6 +19,7 @@ from sklearn.utils.metadata_routing import process_routing
 from sklearn.utils.validation import validate_data
 
 from dask_dml._compat.sklearn import get_output_library
+from dask_dml._inputs.containers import container_of
 from dask_dml._inputs.raw_input import read_stored_table
 from dask_dml._inputs.set_output import in_container, names_out
 from dask_dml._inputs.transformer_input import FrameInput, LazyInput, SummarizedInput
@@ -52,7 +53,7 @@ from dask_dml._utils.objects import has_our_base, join_reprs, without_none
 from dask_dml._utils.pipelines import flatten_pipeline, is_identity
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.preprocessing._base import LazyTransformer
-from dask_dml.preprocessing._input import open_dataset_of, open_input
+from dask_dml.preprocessing._input import open_input
 
 if TYPE_CHECKING:
     import dask.dataframe as dd
@@ -119,7 +120,7 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
         return any(map(_needs_target, self._list_steps()))
 
     def _name_training(self, X: object) -> object:
-        dataset = open_dataset_of(X)
+        dataset = container_of(X).dataset
         if dataset is not None and _list_raw_only_columns(dataset):
             return read_stored_table(dataset)
         return super()._name_training(X)

@@ -65,8 +65,7 @@ def read_like_training(
 
 def match_dataset(model: BaseEstimator, X: object) -> object:
     """Give a dataset the columns and categories of a model's training data, if it has them."""
-    if is_store(X) and not are_table_files(X):
-        X = open_container(X).dataset
+    X = open_if_store(X)
     dataset = container_of(X).dataset
     if dataset is None:
         return X
@@ -94,6 +93,11 @@ def match_dataset(model: BaseEstimator, X: object) -> object:
         return X
     _compare_columns(own, fitted, dataset.url)
     return dataset._with_columns(fitted)
+
+
+def open_if_store(X: object) -> object:
+    """Return the dataset that X names, and any other X as it is, table files included."""
+    return open_container(X).dataset if is_store(X) and not are_table_files(X) else X
 
 
 def read_stored_table(dataset: BaseDataset) -> Any:

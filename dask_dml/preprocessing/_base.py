@@ -59,9 +59,9 @@ from sklearn.utils.validation import check_is_fitted, validate_data
 from dask_dml._compat.sklearn import default_output, with_default_output
 from dask_dml._compat.stdlib import ordering_catchers
 from dask_dml._fit_wrapper import FitsNearWorkers
-from dask_dml._inputs.containers import RowFunction
+from dask_dml._inputs.containers import RowFunction, container_of
 from dask_dml._inputs.coordinates import check_coordinates, remember_coordinates
-from dask_dml._inputs.raw_input import remember_raw_columns
+from dask_dml._inputs.raw_input import open_if_store, remember_raw_columns
 from dask_dml._inputs.rows import open_rows
 from dask_dml._inputs.set_output import in_container, like_rows, names_out
 from dask_dml._inputs.transformer_input import (
@@ -90,7 +90,6 @@ from dask_dml.preprocessing._input import (
     count_one_hot,
     is_too_wide,
     name_features,
-    open_dataset_of,
     open_input,
     open_like_training,
 )
@@ -185,13 +184,14 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         self
         """
         coordinates = read_coordinates(X)
-        self._open_training(self._name_training(X)).fit(self, y, **options)
+        X = self._name_training(open_if_store(X))
+        self._open_training(X).fit(self, y, **options)
         remember_coordinates(self, coordinates)
         return self
 
     def fit_transform(self, X: Any, y: Any = None, **options: Any) -> Any:
         """Fit to X and transform it; see `fit` and `transform`."""
-        X = self._name_training(X)
+        X = self._name_training(open_if_store(X))
         result = self._open_training(X).fit_transform(self, y, **options)
         remember_coordinates(self, read_coordinates(X))
         return in_container(result, X, self)
@@ -306,7 +306,7 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
 
     def _open_training(self, X: object) -> TransformerInput:
         """Open the training data, and record its text columns and decimal separators."""
-        dataset = open_dataset_of(X)
+        dataset = container_of(X).dataset
         if dataset is not None:
             dataset = self._choose_columns(dataset._with_codes())
             X = dataset

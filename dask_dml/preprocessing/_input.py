@@ -32,7 +32,6 @@ from dask_dml._inputs.transformer_input import (
 )
 from dask_dml._numerics.matrix.categorical import expand_codes
 from dask_dml._numerics.matrix.operations import BlockMatrix
-from dask_dml._partitions.collections.base_dataset import BaseDataset
 from dask_dml._partitions.collections.chunking import BLOCK_BYTES
 from dask_dml._partitions.collections.compute import current_workers
 from dask_dml._partitions.collections.conversion import column_names, is_frame, unwrap_if_array
@@ -117,11 +116,6 @@ def open_input(step: BaseEstimator, X: object) -> TransformerInput:
 def open_in_memory(X: object) -> MemoryInput:
     """Open data that scikit-learn is to handle."""
     return PandasInput(X) if is_frame(X) else MemoryInput(X)
-
-
-def open_dataset_of(X: object) -> BaseDataset | None:
-    """Return the dataset that X is or names, if any."""
-    return None if isinstance(X, TransformerInput) or are_table_files(X) else open_rows(X).dataset
 
 
 def is_too_wide(X: object, step: BaseEstimator) -> TypeGuard[da.Array]:

@@ -7,7 +7,7 @@ from copy import copy
 from functools import partial, wraps
 from inspect import signature
 from numbers import Real
-from typing import Any, ClassVar, Self, TypeGuard
+from typing import Any, ClassVar, Self
 
 import numpy as np
 import pandas as pd
@@ -37,7 +37,7 @@ class _Scaler(NumberTransformer):
     _training_dtype: str | None = None
 
     def _open_training(self, X: object) -> TransformerInput:
-        opened = super()._open_training(X.copy() if _is_strided_sparse(X) else X)
+        opened = super()._open_training(_without_strides(X))
         self._training_dtype = _infer_float_dtype(opened.dtypes)
         return opened
 
@@ -50,11 +50,12 @@ def _infer_float_dtype(dtypes: set[Any]) -> str:
     return "float64"
 
 
-def _is_strided_sparse(X: object) -> TypeGuard[csr_array]:
-    """Whether X has strided arrays, which SciPy allows but scikit-learn's kernels do not."""
+def _without_strides(X: object) -> object:
+    """Copy a sparse X with strided arrays, which SciPy allows but scikit-learn's kernels do not."""
     if not isinstance(X, csr_array | csr_matrix | csc_array | csc_matrix):
-        return False
-    return not all(array.flags.c_contiguous for array in (X.data, X.indices, X.indptr))
+        return X
+    is_contiguous = all(array.flags.c_contiguous for array in (X.data, X.indices, X.indptr))
+    return X if is_contiguous else X.copy()
 
 
 def _wrap_partial_fit(method: Callable[..., object]) -> Callable[..., Any]:
@@ -78,11 +79,9 @@ def _wrap_partial_fit(method: Callable[..., object]) -> Callable[..., Any]:
             return self
         if is_first_call or hasattr(self, "feature_names_in_"):
             X = name_features(X)
-        bound = signature(method).bind(self, X, *args, **options).arguments
+        bound = signature(method).bind(self, _without_strides(X), *args, **options).arguments
         del bound["self"]
         arguments = {name: unwrap_if_array(value, name) for name, value in bound.items()}
-        if _is_strided_sparse(X):
-            arguments["X"] = X.copy()
         method(self, **arguments)
         # Keep a dtype that is already set: within `fit`, X may be only a surrogate of the data.
         if self._training_dtype is None:

@@ -29,12 +29,10 @@ from dask_dml._inputs.containers import (
     LocalTable,
     Table,
     container_of,
-    is_store,
-    open_container,
     table_of,
 )
 from dask_dml._inputs.coordinates import check_coordinates, remember_coordinates
-from dask_dml._inputs.raw_input import read_stored_table
+from dask_dml._inputs.raw_input import open_if_store, read_stored_table
 from dask_dml._inputs.rows import Rows, open_rows
 from dask_dml._inputs.set_output import RowTransformer
 from dask_dml._inputs.transformer_input import LazyInput, SummarizedInput
@@ -859,7 +857,7 @@ def _as_rows(X: Any, fitted: TableEncoder) -> Any:
 
 def _open_stored(X: object) -> Any:
     """Return the table of a dataset or of the path of one, and any other X as it is."""
-    dataset = open_container(X).dataset if is_store(X) else container_of(X).dataset
+    dataset = container_of(open_if_store(X)).dataset
     return X if dataset is None else read_stored_table(dataset)
 
 
