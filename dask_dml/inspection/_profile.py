@@ -262,7 +262,7 @@ class Profile(Printed):
 
     def _parts(self) -> list[str | pd.DataFrame]:
         overview = self.overview.round(2).astype(object).fillna("")
-        return [self._title, *self.hints, overview, *self._list_details()]
+        return [self._title, *self.hints, *self.omissions, overview, *self._list_details()]
 
     def _list_details(self) -> list[str | pd.DataFrame]:
         # If a study does not compare its sites, their only block would repeat the first row.
@@ -275,8 +275,10 @@ class Profile(Printed):
         sentences = self.outliers["words"][: self._max_rows].tolist()
         if len(sentences) < len(self.outliers):
             sentences.append(f"... and {len(self.outliers) - len(sentences):,} more in .outliers")
-        words = "\n".join([*sentences, *self.omissions]) or "No block differs from the rest."
-        return [*(table.dropna(axis=1, how="all") for table in targets), words]
+        if not (sentences or self.omissions):
+            sentences.append("No block differs from the rest.")
+        tables = [table.dropna(axis=1, how="all") for table in targets]
+        return [*tables, "\n".join(sentences)] if sentences else [*tables]
 
     def _repr_html_(self) -> str:
         rows = self._rows

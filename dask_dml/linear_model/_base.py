@@ -182,7 +182,8 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         worst_state, advice = max(states_with_advice, key=_uncertainty)
         self.gap_ = float(worst_state.gap)
         self.n_passes_ = float(solutions[-1].passes)  # This includes the earlier targets' passes.
-        self.solver_ = run.history.solver if self.solver == "auto" else self.solver
+        keeps_name = self.solver != "auto" and self._method in ("auto", run.history.solver)
+        self.solver_ = self.solver if keeps_name else run.history.solver
         self._likelihood = solutions[0].likelihood if len(solutions) == 1 else None
         self._ownership = rows.container.record_ownership(run.run_id)
         self._slice_owner = None  # A fit yields the coefficients of all parties.

@@ -144,7 +144,7 @@ class Ridge(_LeastSquares):
     Attributes
     ----------
     solver_ : str
-        Solver that was used.
+        Solver that was used. If `solver` is scikit-learn's name for a method, that name is kept.
 
     Examples
     --------

@@ -171,6 +171,7 @@ def test_an_ordinary_analysis_needs_no_flag_and_matches_statsmodels(sites):
         "'transplant', 'beds', 'scanned', 'ward', 'clinic'",
     ):
         assert omission in repr(profile)
+    assert profile._repr_html_().count("Quantiles are omitted") == 1
 
     formula = "ill ~ dose + C(diabetes, Treatment('severe'))"
     expected = smf.logit(formula, TABLE[TABLE["age"] >= 50]).fit(disp=False, tol=1e-14)

@@ -330,6 +330,7 @@ def test_an_objective_that_need_not_be_convex_has_scikit_learns_optimum_and_no_g
     np.testing.assert_allclose(model.coef_, expected.coef_, atol=1e-5)
     assert model.score(X, y, weight) == pytest.approx(expected.score(X, y, weight), abs=1e-6)
     assert np.isnan(model.gap_)
+    assert model.set_params(solver="newton-cholesky").fit(X, y, weight).solver_ == "lbfgs"
 
 
 @pytest.mark.parametrize("power", [0.0, 1.0, 1.1])
