@@ -223,8 +223,9 @@ def test_dask_accepts_tasks_whose_blocks_exceed_the_memory(
 
     def shrink_memory():
         fill_memory()
+        chunk_bytes = (rows.X.nbytes + rows.y.nbytes) // N_CHUNKS
         for worker in cluster.scheduler.workers.values():
-            monkeypatch.setattr(worker, "memory_limit", rows.X.nbytes // N_CHUNKS)
+            monkeypatch.setattr(worker, "memory_limit", chunk_bytes)
 
     monkeypatch.setattr("dask_dml._distributed.rpc.MAX_ROUND_S", 0.0)
     monkeypatch.setattr(MemoryGauge, "read", lambda *_: (0.0, 0.0))
