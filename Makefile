@@ -309,10 +309,11 @@ image:
 	  --build-arg PINS="$$($(IMAGE_PYTHON) -I -c '$(LIST_PINS)')" \
 	  --build-arg PACKAGES="$(PACKAGES)" $(IMAGE_FLAGS) .
 
-# The benchmark "topologies" drops packets in a network namespace, which needs root.
+# The benchmark "topologies" drops packets in a network namespace, which needs root. "networks" reads
+# Debian's copy of Fashion-MNIST.
 bench: kernels $(VENV)/.stamp-dev $(VENV)/.stamp-fine-tuning $(PEERS)/.stamp
-	@if [ "$$(id -u)" = 0 ] && ! { command -v ip && command -v nft; } >/dev/null; then \
-	  apt-get update -qq && apt-get install -y -qq --no-install-recommends iproute2 nftables; \
+	@if [ "$$(id -u)" = 0 ] && ! { command -v ip && command -v nft && dpkg -s dataset-fashion-mnist; } >/dev/null 2>&1; then \
+	  apt-get update -qq && apt-get install -y -qq --no-install-recommends iproute2 nftables dataset-fashion-mnist; \
 	fi
 	$(BIN)/python tests/benchmarks/run.py --peers $(PEERS)/bin/python $(BENCH)
 

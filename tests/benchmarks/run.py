@@ -151,7 +151,8 @@ def main() -> int:
         say(f"{name} ...")
         parts[name] = benches[name](arguments.scale).stamped(name, arguments.scale)
         say(f"{name}: {time.perf_counter() - start_s:.0f} s")
-        if arguments.write:
+        is_skipped = not (parts[name].figures or parts[name].contenders)
+        if arguments.write and not is_skipped:
             # As soon as it is there, so that a bench that fails later takes nothing away.
             keep({name: parts[name]}, names)
             write_page()
