@@ -145,6 +145,7 @@ class ClusterRound(Generic[A]):
             dispatcher.placement.takeover_bandwidth,
             is_collective=self.query.is_collective,
             is_computed_before=self._serial > 0,
+            has_column_parts=dispatcher.has_column_parts,
         )
 
     def run(

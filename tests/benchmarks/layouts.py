@@ -107,7 +107,6 @@ def bench_wide(scale: float) -> Part:
             is_whole = client.run(os.getpid) == pids
     needed = 16 * n_rows + 16 * (WIDE_COLUMNS + 1)
     history = model.history_
-    # The median leaves out the first round, which also sends the means of columns.
     nbytes = history["bytes"].median()
     round_s = history["seconds"].median()
     name = f"logistic, {n_rows:,} x {WIDE_COLUMNS:,} float32 in {WIDE_BLOCKS} blocks of columns"
@@ -135,7 +134,8 @@ def bench_wide(scale: float) -> Part:
                 nbytes / needed,
                 "x",
                 1.2,
-                f"{nbytes:,.0f} bytes where scores, residuals and slices have {needed:,}",
+                f"{nbytes:,.0f} bytes where scores, residuals and slices have {needed:,}; "
+                f"the means of the columns add {16 * WIDE_COLUMNS:,}",
             ),
         ]
     )

@@ -122,6 +122,7 @@ class RoundRecovery:
       worker, or inf if no transfer is needed.
     - ``is_collective``: whether the shards depend on each other, so that all must run together.
     - ``is_computed_before``: whether the blocks have been through an earlier round.
+    - ``has_column_parts``: whether the tasks of one attempt are spread over several workers.
 
     The attribute ``attempts`` holds every `Attempt` made so far.
     """
@@ -133,11 +134,13 @@ class RoundRecovery:
         bandwidth: float = math.inf,
         is_collective: bool = False,
         is_computed_before: bool = False,
+        has_column_parts: bool = False,
     ) -> None:
         self.attempts: dict[AttemptKey, Attempt] = {}
         self._policy = policy
         self._is_collective = is_collective
         self._is_computed_before = is_computed_before
+        self._has_column_parts = has_column_parts
         self._bandwidth = bandwidth
         self._block_nbytes = [max(nbytes, 1.0) for nbytes in block_nbytes]
         self._n_blocks = len(block_nbytes)
@@ -343,7 +346,8 @@ class RoundRecovery:
         A worker that hangs in a cancelled task of an earlier round looks idle to Dask, and so takes
         tasks from the others. All shards may then depend on it.
         """
-        if self._finished_by_worker or self._is_collective or not self._is_computed_before:
+        is_waiting_usual = self._is_collective or self._has_column_parts
+        if is_waiting_usual or self._finished_by_worker or not self._is_computed_before:
             return False
         if shard.n_attempts > 1 or not loads.is_idle(shard.first_worker):
             return False

@@ -101,10 +101,8 @@ def test_a_round_sends_scores_and_residuals_and_slices_and_little_else(client, l
     model = LogisticRegression(solver="lbfgs").fit(parts, in_parts(y, n))
     needed = 2 * 8 * n + 2 * 8 * (p + 1)
     sent = model.history_["bytes"].to_numpy()
-    # The first round also sends the means of columns.
-    assert sent[0] <= 1.2 * needed + 8 * p
-    assert np.all(sent[1:] <= 1.2 * needed)
-    assert np.all(sent[1:] >= needed)
+    assert np.all(sent <= 1.2 * needed)
+    assert np.all(sent >= needed)
 
 
 @pytest.mark.slow
@@ -165,3 +163,16 @@ def test_a_lost_worker_does_not_change_the_model(
     assert killing.done
     same_bits(fitted, fit(model, local, X, y))
     assert "worker-lost" in set(fitted.faults_["kind"])
+
+
+@pytest.mark.slow
+@pytest.mark.stragglers
+def test_long_rounds_are_not_taken_for_stuck_ones(client, problem, monkeypatch):
+    """The worker with the targets has to wait for the others' columns in every round."""
+    monkeypatch.setattr("dask_dml._distributed.round._WORKERS_S", 0.0)
+    monkeypatch.setattr("dask_dml._distributed.round._TASKS_S", 0.001)
+    monkeypatch.setattr("dask_dml._faults.recovery.retries._STRAGGLER_S", 0.0)
+    X = in_parts(problem.X, GRIDS["vertical"])
+    fitted = LogisticRegression(solver="lbfgs").fit(X, problem.lazy(problem.two, 1_000))
+    assert set(fitted.history_["workers"]) == {2}
+    assert "work-duplicated" not in set(fitted.faults_["kind"])
