@@ -6,7 +6,8 @@ worker. `RoundRecovery` schedules another attempt on a different worker when
 - the first worker is unresponsive, paused or about to be lost;
 - the first worker is a straggler, meaning that the shard has taken 1.5 times the median duration
   plus the time needed to transfer its blocks. This only applies once three quarters of the round
-  are done or another worker is idle;
+  are done or another worker is idle. If the columns are split, all shards share their workers, so
+  the duration is that of the whole round;
 - the first worker has died. `FaultPolicy.retries` limits the number of these attempts.
 
 The first result for a block is used, and later ones are discarded. After the round,
@@ -34,7 +35,7 @@ import statistics
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import combinations, count
+from itertools import chain, combinations, count
 
 from dask_dml._faults.policy import FaultPolicy
 from dask_dml._faults.recovery.poison import REST_S, Death, PoisonJudge
@@ -371,15 +372,17 @@ class RoundRecovery:
             return ""
         *_, attempt = shard.live.values()
 
-        # Time spent queued behind the worker's previous attempt is not counted.
         started_s = attempt.started_s
-        if finished := self._finished_by_worker.get(attempt.worker):
-            started_s = max(started_s, finished[-1].ended_s)
+        if self._has_column_parts:  # Its tasks take turns with those of all other shards.
+            usual_s = self._extrapolate_round_s()
+        else:
+            usual_s = s_per_byte * self.count_thread_bytes(attempt, threads)
+            # Time spent queued behind the worker's previous attempt is not counted.
+            if finished := self._finished_by_worker.get(attempt.worker):
+                started_s = max(started_s, finished[-1].ended_s)
         taken_s = now_s - started_s
 
         nbytes = self._count_bytes(shard.blocks)
-        # This is inf until some shard has finished.
-        usual_s = s_per_byte * self.count_thread_bytes(attempt, threads)
         # We allow for two transfers: one to the first worker and one to the second.
         travel_s = 2.0 * nbytes / self._bandwidth
         limit_s = straggler_limit_s(usual_s, self._policy.speculation_factor) + travel_s
@@ -551,6 +554,16 @@ class RoundRecovery:
         nbytes = [self._block_nbytes[block] for block in attempt.blocks]
         blocks_per_thread = math.ceil(len(nbytes) / n_threads)
         return max(*nbytes, blocks_per_thread * sum(nbytes) / len(nbytes))
+
+    def _extrapolate_round_s(self) -> float:
+        """Return the round's duration at the pace of its results, or inf until there is one."""
+        finished = list(chain.from_iterable(self._finished_by_worker.values()))
+        if not finished:
+            return math.inf
+        first_start_s = min(attempt.started_s for attempt in finished)
+        last_end_s = max(attempt.ended_s for attempt in finished)
+        finished_bytes = sum(self._count_bytes(attempt.blocks) for attempt in finished)
+        return (last_end_s - first_start_s) * sum(self._block_nbytes) / finished_bytes
 
     def _median_s_per_byte(self, threads: Mapping[str, int]) -> float:
         """Return the median seconds per byte per thread, or inf until a shard has finished."""

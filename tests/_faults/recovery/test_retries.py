@@ -250,6 +250,18 @@ def test_a_worker_gets_its_shard_back_if_all_shards_wait_for_another():
     assert (copy.blocks, copy.worker) == ((1,), "b")
 
 
+def test_with_split_columns_a_shard_is_only_late_if_the_whole_round_is():
+    threads = {"a": 1, "b": 1}
+    recovery = RoundRecovery(FaultPolicy(), [1.0] * 3, has_column_parts=True)
+    first, second, last = recovery.start([("a", (block,)) for block in range(3)], 0.0)
+    recovery.record_result(first.key, 2.0)
+    recovery.record_result(second.key, 4.0)
+    last.worker = "b"  # which is at work on its columns
+    assert recovery.plan_attempts(8.0, threads, ()) == []
+    (copy,) = recovery.plan_attempts(10.0, threads, ())
+    assert (copy.blocks, copy.worker) == ((2,), "a")
+
+
 def test_short_rounds_have_no_stragglers():
     cluster = three_workers()
     cluster.now_s += 0.01
