@@ -9,7 +9,7 @@ ask() { python -P -c "import os, sys; print($1)"; }
 # OPENBLAS_CORETYPE may tie OpenBLAS to the real CPU, so NumPy and SciPy get the reference BLAS.
 pin() { echo "$1=$(ask "__import__('$1').__version__")"; }
 version=$(ask '"%d.%d" % sys.version_info[:2]')
-[ -e "$folder/env/bin/python" ] || micromamba create -q -y -p "$folder/env" -c conda-forge \
+micromamba create -q -y -p "$folder/env" -c conda-forge \
     "python=$version" "$(pin numpy)" "$(pin scipy)" 'libblas=*=*netlib'
 packages="$folder/env/lib/python$version/site-packages"
 # With -0, sys.executable is this script, so that Dask's workers are emulated too.
