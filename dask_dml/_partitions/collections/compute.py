@@ -113,6 +113,29 @@ def compute_tasks(
     return list(repack(values))
 
 
+def compute_in_order(
+    tasks: list[Any], is_local: bool, on_progress: OnProgress | None = None
+) -> list[Any]:
+    """Like `compute_tasks`, for the consecutive chunks of data that has been rechunked.
+
+    Neighbors then share source chunks. Dask would start with the cheapest tasks wherever they are,
+    and hold much of the source until it reached their neighbors. But it runs a tree depth first, so
+    we join the results in a tree of empty tasks. The real tasks still run in parallel.
+    """
+    groups = [unpack_collections(task)[0] for task in tasks]
+    graph = TaskGraph(flatten(groups))
+    wait_for = partial(graph.add, "wait", _do_nothing)
+    leaves = [List(*(TaskRef(each.key) for each in group)) for group in groups]
+    # Dask needs quadratic time to order a single chain, so each node of the tree has a short one.
+    root = wait_for(reduce_in_tree(lambda *branches: reduce(wait_for, branches), leaves))
+    *results, _ = compute_tasks([*tasks, graph.to_delayed(root)], is_local, on_progress)
+    return results
+
+
+def _do_nothing(*_: object) -> None:
+    pass
+
+
 def _run_graph(
     collections: Sequence[object], keys: list[Any], is_local: bool, on_progress: OnProgress | None
 ) -> Any:

@@ -35,6 +35,7 @@ from dask_dml._partitions.collections.chunking import (
 )
 from dask_dml._partitions.collections.compute import (
     Worker,
+    compute_in_order,
     compute_tasks,
     current_workers,
     is_cluster,
@@ -323,7 +324,7 @@ def _copy_columns(columns: Mapping[str, da.Array], target: DatasetArrays, is_loc
     for path, column in columns.items():
         write = delayed(ColumnArrays.open(target.arrays, path).write, pure=False)
         chunks = cut_rows(column, target.grid.row_chunks).to_delayed()
-        compute_tasks([write((i,), chunk) for i, chunk in enumerate(chunks)], is_local)
+        compute_in_order([write((i,), chunk) for i, chunk in enumerate(chunks)], is_local)
 
 
 def _copy_window(source: ZarrArray, target: ZarrArray, window: Region) -> None:

@@ -28,7 +28,7 @@ from dask_dml._numerics.matrix.operations import (
 from dask_dml._numerics.matrix.sampling import draw_sample
 from dask_dml._partitions.collections.chunking import BlockGrid, Layout, make_grid
 from dask_dml._partitions.collections.coded_array import CodedArray
-from dask_dml._partitions.collections.compute import compute_tasks, to_parts
+from dask_dml._partitions.collections.compute import compute_in_order, compute_tasks, to_parts
 from dask_dml._partitions.collections.conversion import is_frame, lazy_arrays, unwrap_array
 from dask_dml._partitions.collections.coordinates import check_same_rows, read_coordinates
 from dask_dml._partitions.collections.dask_arrays import (
@@ -658,7 +658,7 @@ def _write_row_chunks(
             results += compute_tasks([plan(computed)], is_local=True)
     else:
         on_progress = follow_blocks("writing the blocks", len(row_chunks))
-        results = compute_tasks([plan(chunk) for chunk in row_chunks], is_local, on_progress)
+        results = compute_in_order([plan(chunk) for chunk in row_chunks], is_local, on_progress)
     return [_WrittenChunk(*fields) for fields in results]
 
 

@@ -1,9 +1,11 @@
 from __future__ import annotations
 
 import pickle
+import weakref
 
 import dask
 import dask.array as da
+import dask.dataframe as dd
 import numpy as np
 import pandas as pd
 import polars as pl
@@ -93,6 +95,24 @@ def test_dask_arrays_of_unknown_chunks_and_other_chunks(tmp_path, flights):
     same(write_dataset(tmp_path / "a.zarr", lazy_X, lazy_y, chunks=(300, -1)), X, y)
     same(write_dataset(tmp_path / "b.zarr", unknown, unknown_y, chunks=(99, -1)), X[keep], y[keep])
     assert np.isnan(unknown.shape[0]), "the caller's array was changed"
+
+
+@pytest.mark.parametrize("block_height", [64, 160])
+def test_partitions_are_released_while_they_are_cut_into_blocks(block_height, monkeypatch):
+    # With a single thread, only the order of the tasks decides what is held.
+    monkeypatch.setattr("dask_dml._partitions.collections.compute.n_cores", lambda: 1)
+    held = weakref.WeakValueDictionary()
+    counts = []
+
+    def read_partition(number):
+        held[number] = values = np.full((100 + number, 3), float(number))
+        counts.append(len(held))
+        return pd.DataFrame(values, columns=["a", "b", "y"], copy=False)
+
+    table = dd.from_delayed([dask.delayed(read_partition)(number) for number in range(60)])
+    dataset = write_dataset(MemoryStore(), table[["a", "b"]], table["y"], chunks=block_height)
+    assert max(counts) <= 6
+    np.testing.assert_array_equal(dataset.y, np.repeat(np.arange(60), 100 + np.arange(60)))
 
 
 def test_ids_and_weights_are_stored_with_the_rows():
