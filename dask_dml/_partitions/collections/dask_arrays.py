@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import uuid
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial, wraps
+from functools import wraps
 from operator import getitem
 from typing import Any, TypeAlias, TypeGuard, cast
 
@@ -68,11 +68,13 @@ def as_chunked_array(values: Any, chunks: tuple[int, ...] | None = None) -> da.A
     height = min(stored_height * pieces_per_task, shape[0])
     sliced = da.from_array(Sliced(values, values.dtype), chunks=(height, *widths), name=False)
     dtype = object if values.dtype.kind == "T" else values.dtype  # Dask cannot send StringDType.
-    # If there is only one chunk, Dask returns the `Sliced` wrapper itself instead of a slice of it.
-    # We therefore convert every chunk to a NumPy array explicitly.
-    convert = partial(np.asanyarray, dtype=dtype)
-    array: da.Array = sliced.map_blocks(convert, meta=np.empty(0, dtype))
+    array: da.Array = sliced.map_blocks(_load_chunk, dtype, meta=np.empty(0, dtype))
     return array
+
+
+def _load_chunk(chunk: Any, dtype: DTypeLike) -> NDArray[Any]:
+    """Return a chunk as a NumPy array. For a single chunk, Dask passes on the `Sliced` itself."""
+    return np.asanyarray(chunk, dtype)
 
 
 class Sliced:

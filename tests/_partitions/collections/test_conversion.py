@@ -237,16 +237,21 @@ def test_arrays_in_stores_stay_lazy(kind, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("store_rows", [in_hdf5, in_netcdf, in_memory_map])
-def test_arrays_in_files_are_read_in_pieces(store_rows, tmp_path):
+def test_arrays_in_files_are_read_in_pieces(store_rows, tmp_path, monkeypatch):
+    # Each thread holds pieces of its own.
+    monkeypatch.setattr("dask_dml._partitions.collections.compute.n_cores", lambda: 2)
     y = np.arange(400_000.0)
     X, y = store_rows(np.outer(y, np.ones(8)), y, tmp_path)
     pieces = open_rows(X, y).X
     assert pieces.nbytes / pieces.numblocks[0] < 2.1e6
     dml.write_dataset(tmp_path / "small.zarr", X[:9], np.arange(9))  # imports what it needs
     tracemalloc.start()
-    dml.write_dataset(tmp_path / "d.zarr", X, y, chunks=(20_000, 8))
-    assert tracemalloc.get_traced_memory()[1] < 16e6  # X has 26 MB
-    tracemalloc.stop()
+    try:
+        dml.write_dataset(tmp_path / "d.zarr", X, y, chunks=(20_000, 8))
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < 16e6  # X has 26 MB
 
 
 # -- what belongs together -----------------------------------------------------------------
