@@ -99,11 +99,11 @@ fsspec.register_implementation("faulty", FaultyFileSystem, clobber=True)
 def save_state(store):
     """Return a function that restores a store, and everything beside it, to the present state."""
     if "://" in store:
-        objects = dict(MemoryFileSystem.store)
+        objects = {path: file.getvalue() for path, file in MemoryFileSystem.store.items()}
 
         def restore():
             MemoryFileSystem.store.clear()
-            MemoryFileSystem.store.update(objects)
+            MemoryFileSystem().pipe(objects)
 
         return restore
     folder = Path(store).parent
