@@ -14,8 +14,8 @@ import dask.dataframe as dd
 import numpy as np
 import pandas as pd
 
+from dask_dml._storage.zarr.commit import atomic_path
 from dask_dml._tables.readers.read_frame import check_frame_free
-from dask_dml._utils.atomic_files import atomic_path
 from dask_dml.preprocessing import TableVectorizer
 
 from ._source import ROW_BLOCKS, Split, draw_test_mask, package_folder, write_store

@@ -29,13 +29,13 @@ from dask_dml._partitions.values.names import NumberedNames
 from dask_dml._runtime.io import ingest
 from dask_dml._storage.models.persistence import load_model
 from dask_dml._storage.zarr.archive import open_model
-from dask_dml._storage.zarr.atomic_write import load_arrays
+from dask_dml._storage.zarr.commit import atomic_path
 from dask_dml._storage.zarr.dataset import Dataset, open_single_dataset
 from dask_dml._storage.zarr.job_folder import locate_model
 from dask_dml._storage.zarr.overwrite import check_output_file
+from dask_dml._storage.zarr.saved_arrays import load_arrays
 from dask_dml._storage.zarr.store import read_manifest
 from dask_dml._tables.readers.read_frame import are_table_files
-from dask_dml._utils.atomic_files import atomic_path
 from dask_dml._utils.objects import shorten_list
 from dask_dml._utils.paths import without_secrets
 from dask_dml._utils.stopwatch import Stopwatch
@@ -81,8 +81,7 @@ chunks_option = click.option(
 @click.argument("store")
 @click.option(
     "--target",
-    help="Column to predict. Omit it for svmlight files, or with --ids if another party has "
-    "the target.",
+    help="Column to predict, if there is one. Omit it for svmlight files.",
 )
 @filter_option
 @columns_option("--drop", "Column to exclude.")
@@ -119,9 +118,14 @@ chunks_option = click.option(
 @layout_option(default="horizontal")
 @chunks_option
 @overwrite_option
+@click.option(
+    "--append",
+    is_flag=True,
+    help="Add the rows to an existing dataset, which keeps its target and encodings.",
+)
 @output_options
 def ingest_command(sources: tuple[str, ...], store: str, sep: str | None, **options: Any) -> None:
-    """Convert CSV, Parquet or svmlight files to a dataset.
+    """Convert CSV, Parquet or svmlight files, or another dataset, to a dataset.
 
     SOURCES are paths, quoted globs, folders or URLs; the last argument is the STORE to write.
     """

@@ -26,7 +26,7 @@ from dask_dml._partitions.collections.compute import compute
 from dask_dml._runtime.runtime import Runtime
 from dask_dml._storage.models.persistence import save
 from dask_dml._storage.zarr.archive import check_model_free
-from dask_dml._utils.atomic_files import atomic_path
+from dask_dml._storage.zarr.commit import atomic_path
 from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml.datasets import flights
 from dask_dml.linear_model import LogisticRegression

@@ -12,7 +12,7 @@ import pandas as pd
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from dask_dml._utils.atomic_files import atomic_path
+from dask_dml._storage.zarr.commit import atomic_path
 from dask_dml.errors import DataError
 
 

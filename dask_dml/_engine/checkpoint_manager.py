@@ -26,7 +26,7 @@ from dask_dml._engine.checkpoint import (
 from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.identity import FitIdentity, describe_differences
 from dask_dml._faults.fault_events import FaultEvent
-from dask_dml._storage.zarr.atomic_write import load_arrays, remove_abandoned, save_arrays
+from dask_dml._storage.zarr.atomic_write import remove_drafts
 from dask_dml._storage.zarr.locations import (
     StoreLocation,
     iter_keys,
@@ -35,6 +35,7 @@ from dask_dml._storage.zarr.locations import (
     resolve_location,
 )
 from dask_dml._storage.zarr.overwrite import check_checkpoint_folder, check_replaceable
+from dask_dml._storage.zarr.saved_arrays import load_arrays, save_arrays
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.config import resolve_path
 from dask_dml._utils.serialization import from_bytes, to_bytes
@@ -297,7 +298,7 @@ class CheckpointManager(StateKeeper):
             self._on_write()
         for old in set(existing_names).difference(self._written_names):
             self._remove(old)
-        remove_abandoned(self._folder)
+        remove_drafts(self._folder)
 
     def _check_removable(self, name: str) -> None:
         """Raise `StoreExistsError` if something else has the name of a checkpoint."""

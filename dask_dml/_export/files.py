@@ -17,7 +17,6 @@ from dask_dml._export.pipelines import translate_pipeline
 from dask_dml._export.runtimes import Connection, run_onnx, run_sql
 from dask_dml._export.to_onnx import to_onnx
 from dask_dml._export.to_sql import to_sql
-from dask_dml._utils.atomic_files import atomic_path
 from dask_dml._utils.objects import join_reprs
 from dask_dml._utils.paths import without_secrets
 from dask_dml._utils.pipelines import iter_steps
@@ -110,6 +109,7 @@ def export(
     >>> database.close()
     """
     # Imported here because zarr is slow to import.
+    from dask_dml._storage.zarr.commit import atomic_path
     from dask_dml._storage.zarr.overwrite import check_output_file
 
     suffix = PurePath(os.fspath(path)).suffix.lower()

@@ -48,7 +48,6 @@ from dask_dml._runtime.fit_identity import get_warm_start, identify_fit
 from dask_dml._storage.models.persistence import load_model, save
 from dask_dml._storage.remote_access import list_secrets
 from dask_dml._storage.zarr.archive import is_archive
-from dask_dml._storage.zarr.atomic_write import describe_this_process, is_running
 from dask_dml._storage.zarr.job_folder import (
     LOG_FILE,
     MODEL_FOLDER,
@@ -56,7 +55,9 @@ from dask_dml._storage.zarr.job_folder import (
     STATE_FOLDER,
     STATUS_FILE,
     StoredJob,
+    describe_this_process,
     has_model,
+    is_running,
     read_log,
     read_stored_job,
 )
@@ -324,7 +325,7 @@ class OutputWriter:
         The wait ends early if the driver's process is known to be gone.
         """
         deadline_s = time.monotonic() + _LEASE_S
-        while time.monotonic() < deadline_s and is_running(stored.writer, time.time()):
+        while time.monotonic() < deadline_s and is_running(stored.writer):
             time.sleep(_POLL_S)
             self._check_unchanged(stored)
 

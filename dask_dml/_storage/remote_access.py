@@ -170,7 +170,7 @@ def explain_access_errors(url: str, storage_options: Mapping[str, Any]) -> Itera
 
 def is_transient(error: BaseException) -> bool:
     """Whether an error is worth retrying: a broken connection, timeout, HTTP 5xx or throttling."""
-    status = _get_http_status(error)
+    status = get_http_status(error)
     if status:
         return status in _TRANSIENT_STATUSES
     return _matches(error, _TRANSIENT_NAMES)
@@ -178,7 +178,7 @@ def is_transient(error: BaseException) -> bool:
 
 def is_refused(error: BaseException) -> bool:
     """Whether an error means that access was denied, so that other credentials are needed."""
-    return _get_http_status(error) in _REFUSED_STATUSES or _matches(error, _REFUSED_NAMES)
+    return get_http_status(error) in _REFUSED_STATUSES or _matches(error, _REFUSED_NAMES)
 
 
 def _matches(error: BaseException, names: re.Pattern[str]) -> bool:
@@ -188,7 +188,7 @@ def _matches(error: BaseException, names: re.Pattern[str]) -> bool:
     return names.search(" ".join([*class_names, errno_name])) is not None
 
 
-def _get_http_status(error: BaseException) -> int | None:
+def get_http_status(error: BaseException) -> int | None:
     """Return the HTTP status of an error or of its cause, or None if neither has one."""
     for candidate in (error, error.__cause__):
         response = getattr(candidate, "response", candidate)

@@ -1,57 +1,129 @@
-"""Write a file at a path or URL completely, or not at all."""
+"""Put a finished draft in the place of a local file or folder, unless another writer was first.
+
+A *draft* is a hidden folder beside its target, named ``.<target>.<ID>.partial``. Only renaming is
+used, which is atomic on local disks and file servers alike, whereas locks and links may be missing.
+"""
 
 from __future__ import annotations
 
+import errno
+import hashlib
+import os
+import re
+import shutil
+import stat
+import sys
+import time
 import uuid
-from collections.abc import Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager
-from os import PathLike
-from pathlib import Path, PurePosixPath
-from tempfile import TemporaryDirectory
-from typing import Any
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
 
-from dask_dml._utils.paths import as_local_path, check_folder, retry_if_locked, without_secrets
-from dask_dml._utils.storage_requests import open_filesystem
-from dask_dml.errors import StoreError
+from dask_dml._utils.paths import retry_if_locked
 
-
-def atomic_path(
-    path: str | PathLike[str], storage_options: Mapping[str, Any] | None = None
-) -> AbstractContextManager[Path]:
-    """Yield a temporary path, and move that file to a path or URL if no exception is raised.
-
-    The temporary path keeps the suffix, because libraries use it to choose the file format.
-    """
-    local_path = as_local_path(path)
-    if local_path is None:
-        return _upload_at_exit(str(path), storage_options or {})
-    return _rename_at_exit(local_path.resolve())
+DRAFT_NAME = re.compile(r"\.(.+)\.[0-9a-f]{32}\.partial")
+# A writer holds the lock only to compare and rename, so one that takes longer has probably died.
+_LOCK_PAUSES_S = (0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0)
 
 
-@contextmanager
-def _upload_at_exit(url: str, storage_options: Mapping[str, object]) -> Iterator[Path]:
-    """Yield a temporary path, which is uploaded to ``url`` if the context ends without an error."""
-    filesystem, remote = open_filesystem(url, storage_options)
-    with TemporaryDirectory() as folder:
-        temporary = Path(folder, f"upload{PurePosixPath(remote).suffix}")
-        yield temporary
-        try:
-            filesystem.put_file(str(temporary), remote)
-        except Exception as error:  # noqa: BLE001 - chaining it would leak secrets
-            problem = without_secrets(f"{url} cannot be written ({error!r})")
-        else:
-            return
-    # This is raised outside the handler, so that the original error is not attached to it.
-    raise StoreError(f"{problem}: check the URL, and the credentials in the environment")
+def name_draft(target: Path, uid: str) -> Path:
+    """Return the path of the draft that has this ID."""
+    return target.with_name(f".{target.name}.{uid}.partial")
 
 
-@contextmanager
-def _rename_at_exit(target: Path) -> Iterator[Path]:
-    """Yield a temporary path, which replaces ``target`` if the context ends without an error."""
-    check_folder(target)
-    temporary = target.with_name(f".{uuid.uuid4().hex[:8]}.{target.name}")
+def list_drafts(target: Path) -> list[Path]:
+    """List the drafts of all writers of a file or folder, whether or not they are still running."""
+    matches = {path: DRAFT_NAME.fullmatch(path.name) for path in target.parent.glob(".*.partial")}
+    return [path for path, match in matches.items() if match and match[1] == target.name]
+
+
+def read_file_revision(path: Path) -> str | None:
+    """Return text that changes whenever a file is replaced, or None if there is no such file."""
+    if not path.is_file():
+        return None
+    # The time alone is too coarse on some file systems.
+    with path.open("rb") as file:
+        digest = hashlib.file_digest(file, "sha256").hexdigest()
+        return f"{os.fstat(file.fileno()).st_mtime_ns} {digest}"
+
+
+def copy_permissions(source: Path, destination: Path) -> None:
+    """Give a new file or folder the owner, group, mode and access lists of the one it replaces."""
+    status = source.stat()
+    if sys.platform != "win32":
+        for owner in (-1, status.st_uid):  # Only root may give a file away.
+            with suppress(OSError):
+                os.chown(destination, owner, status.st_gid)
+    with suppress(OSError):  # Some file systems have no permissions.
+        shutil.copystat(source, destination)
+        if destination.stat().st_gid != status.st_gid:
+            destination.chmod(status.st_mode & ~stat.S_IRWXG)
+        os.utime(destination)
+
+
+def rename_if_free(draft: Path, folder: Path) -> bool:
+    """Rename a folder, and return False if one with files is in the way."""
+    if sys.platform == "win32":  # Windows does not rename onto an empty folder.
+        with suppress(OSError):
+            folder.rmdir()
     try:
-        yield temporary
-        retry_if_locked(temporary.replace, target)
+        retry_if_locked(draft.rename, folder)
+    except OSError as error:
+        if error.errno not in (errno.EEXIST, errno.ENOTEMPTY):
+            raise
+        return False
+    return True
+
+
+@contextmanager
+def drafting_file(target: Path) -> Iterator[Path]:
+    """Yield the path of a new file in a private draft, which is removed afterwards.
+
+    The path keeps the target's suffix, because libraries use it to choose the file format.
+    """
+    uid = uuid.uuid4().hex
+    draft = name_draft(target, uid)
+    draft.mkdir(mode=0o700)
+    try:
+        yield draft / f"{uid}.{target.name}"
     finally:
-        temporary.unlink(missing_ok=True)
+        shutil.rmtree(draft, ignore_errors=True)
+
+
+def replace_file(new: Path, target: Path, revision: str | None) -> bool:
+    """Move the file of `drafting_file` to its target, if that still has this ``revision``.
+
+    The draft is first renamed to a lock, which only one writer can do, and the file moves on from
+    there. Anyone may break a lock by deleting the file in it: its holder then has nothing to move.
+    """
+    rivals = list_drafts(target)
+    lock = target.with_name(f".{target.name}.lock")
+    held = lock / new.name
+    try:
+        if target.exists():
+            copy_permissions(target, new)
+        copy_permissions(target.parent, new.parent)  # Colleagues must be able to break the lock.
+        _take_lock(new.parent, lock)
+        if read_file_revision(target) != revision:
+            return False
+        retry_if_locked(held.replace, target)
+    except FileNotFoundError:  # Another writer has removed the draft, or broken the lock.
+        return False
+    finally:
+        with suppress(OSError):
+            held.unlink(missing_ok=True)
+            lock.rmdir()
+    # These were begun before the target changed, so none of them can replace it.
+    for draft in rivals:
+        shutil.rmtree(draft, ignore_errors=True)
+    return True
+
+
+def _take_lock(draft: Path, lock: Path) -> None:
+    while True:
+        for pause_s in _LOCK_PAUSES_S:
+            if rename_if_free(draft, lock):
+                return
+            time.sleep(pause_s)
+        for file in lock.glob("*"):
+            file.unlink(missing_ok=True)

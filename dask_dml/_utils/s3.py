@@ -31,7 +31,21 @@ _TIMEOUT_S = 1.5  # long enough to resend a lost packet
 class PatientS3FileSystem(S3FileSystem):
     """An `s3fs.S3FileSystem` that retries a look-up of credentials, like a slow bucket."""
 
-    async def _call_s3(self, *args: Any, **kwargs: Any) -> Any:
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self._etags_by_upload: dict[str, str] = {}
+
+    async def _call_s3(self, method: str, *args: Any, **kwargs: Any) -> Any:
+        # s3fs passes a condition to the first request of an upload in parts, and S3 takes it last.
+        etag = kwargs.pop("IfMatch", None) if method == "create_multipart_upload" else None
+        if method == "complete_multipart_upload" and kwargs["UploadId"] in self._etags_by_upload:
+            kwargs["IfMatch"] = self._etags_by_upload.pop(kwargs["UploadId"])
+        response = await self._call_with_credentials(method, *args, **kwargs)
+        if etag is not None:
+            self._etags_by_upload[response["UploadId"]] = etag
+        return response
+
+    async def _call_with_credentials(self, *args: Any, **kwargs: Any) -> Any:
         watch = Stopwatch()
         while True:
             client = None

@@ -21,7 +21,6 @@ from dask_dml._monitoring.dashboard import Board
 from dask_dml._monitoring.stages import track_call
 from dask_dml._numerics.matrix.operations import as_dense
 from dask_dml._partitions.values.names import default_names
-from dask_dml._utils.atomic_files import atomic_path
 from dask_dml._utils.display import plain_json
 from dask_dml._utils.version import __version__
 from dask_dml.errors import DataError
@@ -110,6 +109,7 @@ def write_report(
     ...     dml.write_report(model, f"{folder}/fit.html", X, y, title="A first try")
     """
     # Imported here because zarr is slow to import.
+    from dask_dml._storage.zarr.commit import atomic_path
     from dask_dml._storage.zarr.overwrite import check_output_file
 
     check_output_file(path)

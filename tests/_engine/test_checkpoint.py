@@ -20,8 +20,8 @@ from sklearn.exceptions import ConvergenceWarning
 import dask_dml as dml
 from dask_dml._engine.loop import FitStarted, RoundEnded
 from dask_dml._partitions.collections.chunking import BlockGrid
-from dask_dml._storage.zarr.atomic_write import load_arrays, save_arrays
 from dask_dml._storage.zarr.locations import resolve_location
+from dask_dml._storage.zarr.saved_arrays import load_arrays, save_arrays
 from dask_dml._storage.zarr.store import FORMAT, read_manifest, write_manifest
 from dask_dml.ensemble import HistGradientBoostingClassifier
 from dask_dml.errors import (

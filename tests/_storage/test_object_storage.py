@@ -9,7 +9,7 @@ import pytest
 from support.slow_s3 import slow_bucket
 
 import dask_dml as dml
-from dask_dml._storage.zarr.atomic_write import load_arrays, save_arrays
+from dask_dml._storage.zarr.saved_arrays import load_arrays, save_arrays
 from dask_dml._utils.storage_requests import with_enough_connections
 from dask_dml.errors import StoreError
 

@@ -72,7 +72,7 @@ def consistent_zeros(folder, n_bytes):
 
 
 def compressed_chunk(folder, n_bytes):
-    return replace_coef(folder, np.zeros((1, n_bytes // 8)), compress=True)
+    return replace_coef(folder, np.zeros(n_bytes // 8), compress=True)
 
 
 def absent_chunks(folder, n_bytes):

@@ -42,5 +42,5 @@ def ingest_in_any_form(table, store, target=None, *, one_hot=(), has_nan_blanks=
         **writing,
     )
     added = {"one_hot": columns.one_hot} | ({} if has_nan_blanks else {"has_nan_blanks": False})
-    write_manifest(written._location.store, written._manifest | added)
+    write_manifest(written._location.store, written._rows.schema.manifest | added)
     return dml.open_dataset(store)

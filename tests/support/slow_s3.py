@@ -9,16 +9,22 @@ from contextlib import contextmanager
 from typing import NamedTuple
 from unittest.mock import patch
 
+_CONDITIONS = ("HTTP_IF_MATCH", "HTTP_IF_NONE_MATCH")
+
 
 class Request(NamedTuple):
     ended_s: float
     started_s: float
     n_bytes: int
     line: str
+    condition: str
 
 
 class SlowBucket:
-    """A WSGI application. It denies the requests for whose line ``refuses`` returns True."""
+    """A WSGI application. It denies the requests for whose line ``refuses`` returns True.
+
+    Those that ``loses_answer`` picks are carried out, but reported as failed.
+    """
 
     def __init__(self):
         from moto.moto_server.werkzeug_app import create_backend_app
@@ -26,6 +32,9 @@ class SlowBucket:
         self.url = f"s3://b{uuid.uuid4().hex}"
         self.requests = []
         self.refuses = lambda line: False
+        self.loses_answer = lambda line: False
+        self.knows_conditions = True
+        self._changing = threading.Lock()
         self._delay_s = 0.0
         self._store = create_backend_app("s3")
 
@@ -35,9 +44,22 @@ class SlowBucket:
         if self.refuses(line):
             start_response("403 Forbidden", [])
             return [b"<Error><Code>AccessDenied</Code><Message>Denied</Message></Error>"]
+        condition = next((name for name in _CONDITIONS if name in environ), "")
+        if condition and line.startswith("PUT") and not self.knows_conditions:
+            environ["wsgi.input"].read(int(environ["CONTENT_LENGTH"]))
+            start_response("501 Not Implemented", [])
+            return [b"<Error><Code>NotImplemented</Code><Message>A header</Message></Error>"]
         threading.Event().wait(self._delay_s)
-        body = list(self._store(environ, start_response))
-        self.requests.append(Request(time.monotonic(), started_s, sum(map(len, body)), line))
+        answer = []
+        # moto tests a condition and then writes, whereas S3 does both in one step.
+        with self._changing:
+            body = list(self._store(environ, lambda *start: answer.extend(start)))
+        n_bytes = sum(map(len, body))
+        self.requests.append(Request(time.monotonic(), started_s, n_bytes, line, condition))
+        if self.loses_answer(line):
+            start_response("500 Internal Server Error", [])
+            return [b""]
+        start_response(*answer)
         return body
 
     def count_bytes(self, call):

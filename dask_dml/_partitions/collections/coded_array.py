@@ -93,14 +93,13 @@ class _Piece:
 
     def __getitem__(self, key: tuple[slice, slice]) -> _Piece:
         rows, columns = key
-        block = self.block[rows]
-        if isinstance(block, CategoricalBlock):
-            return _Piece(_slice_columns(block, columns))
-        return _Piece(block[:, columns])
+        return _Piece(slice_columns(self.block[rows], columns))
 
 
-def _slice_columns(block: CategoricalBlock, columns: slice) -> object:
+def slice_columns(block: Any, columns: slice) -> object:
     """Select adjacent columns, and leave out the categorical features that have none of them."""
+    if not isinstance(block, CategoricalBlock):
+        return block[:, columns]
     indices = np.arange(block.shape[1])[columns]
     if len(indices) == block.shape[1]:
         return block

@@ -7,7 +7,7 @@ turns the features of some `RawColumns` into those of others.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
@@ -249,12 +249,22 @@ def rearrange(X: da.Array, source: RawColumns, target: RawColumns) -> da.Array:
     """
     if source == target:
         return with_whole_samples(X)
+    # Indexing reads only the chunks that are needed, but is slow for numbers next to codes.
+    if target.names and not target.encoded and (has_column_chunks(X) or not source.categorical):
+        spans = source.locate_features()
+        return with_whole_samples(X[:, [spans[name].start for name in target.names]])
+    rearranged: da.Array = with_whole_samples(X).map_blocks(
+        plan_rearranging(source, target),
+        chunks=(X.chunks[0], (len(target.feature_names),)),
+        meta=np.empty((0, 0), X.dtype),
+    )
+    return rearranged
+
+
+def plan_rearranging(source: RawColumns, target: RawColumns) -> Callable[[Any], Any]:
+    """Return a function that does `rearrange` for one block of whole rows."""
     spans = source.locate_features()
     encoded = target.encoded
-    # Indexing reads only the chunks that are needed, but is slow for numbers next to codes.
-    if target.names and not encoded and (has_column_chunks(X) or not source.categorical):
-        return with_whole_samples(X[:, [spans[name].start for name in target.names]])
-
     sources: dict[str, int | slice] = {**spans, **index_by_value(list(source.categorical))}
     recodings = {
         name: _Recoding(sources[name], target.get_codes(name, [*own, None]), len(encoded[name]))
@@ -262,17 +272,11 @@ def rearrange(X: da.Array, source: RawColumns, target: RawColumns) -> da.Array:
         if name in encoded
     }
     as_numbers = (name for name in target.names if name not in target.categorical)
-    rearrange_block = partial(
+    return partial(
         _rearrange_block,
         numbers=[recodings.get(name, spans[name]) for name in as_numbers],
         groups=[recodings[name] for name in target.categorical],
     )
-    rearranged: da.Array = with_whole_samples(X).map_blocks(
-        rearrange_block,
-        chunks=(X.chunks[0], (len(target.feature_names),)),
-        meta=np.empty((0, 0), X.dtype),
-    )
-    return rearranged
 
 
 def _rearrange_block(

@@ -16,14 +16,16 @@ from scipy.sparse import issparse
 from dask_dml._numerics.matrix.categorical import CategoricalBlock, empty_codes
 from dask_dml._numerics.matrix.operations import BlockMatrix, empty_csr
 from dask_dml._partitions.collections.raw_columns import RawColumns, drop_blank, rearrange
-from dask_dml._partitions.values.dtypes import as_text, is_dictionary
+from dask_dml._partitions.values.dtypes import as_text, category_name, is_dictionary
 from dask_dml._utils.batches import chunk_edges
+from dask_dml._utils.objects import index_by_value
 
 if TYPE_CHECKING:  # Workers that only add up numbers import this module, and need no pandas.
     import dask.dataframe as dd
     import pandas as pd
 
-# The name of a pandas dtype, or the arguments of a `CategoricalDtype`.
+# The name of a pandas dtype, or the arguments of a `CategoricalDtype`. Those also have the "dtype"
+# of the categories, if pandas would infer another.
 StoredDtype: TypeAlias = str | dict[str, Any]
 
 
@@ -37,6 +39,7 @@ class RawTable:
     - ``arrays``: the columns that the features lack, or do not hold exactly. Their chunks are
       pandas arrays, in which text is an Arrow dictionary.
     - ``row_nbytes``: the mean memory that a row of these takes.
+    - ``uid``: the dataset's, which the tasks of a frame carry in their names as its arrays do.
     """
 
     dtypes: Mapping[str, StoredDtype | None] = field(default_factory=dict)
@@ -44,6 +47,7 @@ class RawTable:
     attrs: Mapping[str, str] = field(default_factory=dict)
     arrays: Mapping[str, da.Array] = field(default_factory=dict)
     row_nbytes: float = 0.0
+    uid: str = ""
 
     @classmethod
     def side_by_side(cls, leader: RawTable, parts: Sequence[RawTable]) -> RawTable:
@@ -90,6 +94,7 @@ class RawTable:
             *(X, "ij", index, "i"),
             *chain.from_iterable((array, "i") for array in arrays.values()),
             meta=np.empty((0, 0), object),
+            token=f"dml-{self.uid}-table",
         )
         no_values = (array._meta for array in arrays.values())
         meta = build(_make_empty_block(X, columns), range(0), *no_values, keeps_codes=False)
@@ -107,7 +112,7 @@ class RawTable:
         if name in self.arrays:
             return self.arrays[name]
         X, columns = _with_codes(X, columns)
-        extract = partial(_extract_column, name, columns)
+        extract = partial(extract_column, name, columns)
         column: da.Array = da.blockwise(extract, "i", X, "ij", meta=np.empty(0, object))
         return column
 
@@ -130,7 +135,8 @@ def _locate_chunk(block_info: Mapping[None, Any]) -> range:
     return range(*bounds)
 
 
-def _extract_column(name: str, columns: RawColumns, blocks: list[BlockMatrix]) -> Any:
+def extract_column(name: str, columns: RawColumns, blocks: list[BlockMatrix]) -> Any:
+    """Return a column of the only block of features as a pandas array."""
     import pandas as pd
 
     return pd.array(_split_features(blocks[0], columns)[name])
@@ -179,13 +185,44 @@ def _restore(values: Any, stored_dtype: StoredDtype | None, keeps_codes: bool) -
         if dtype is not None and dtype.type is str:
             return values if keeps_codes else pd.array(as_text(values), "str").astype(dtype)
         values = values.__arrow_array__().to_pandas().array  # a categorical
-        if isinstance(stored_dtype, dict):
-            return values.set_categories(
-                dtype.categories, dtype.ordered
-            )  # `astype` keeps the order
     if dtype is None:
         return pd.array(values, "str") if values.dtype == object else values
+    if isinstance(stored_dtype, dict):
+        return _match_categories(pd.Categorical(values), dtype)
+    if dtype.kind in "mM" and values.dtype.kind not in "mM":  # Features hold only blank times.
+        return pd.array([None] * len(values), dtype)
     return pd.Series(values, copy=False).astype(dtype).array
+
+
+def _match_categories(values: pd.Categorical, dtype: pd.CategoricalDtype) -> pd.Categorical:
+    """Change the dtype. Categories match by name, as the float32 and the float64 0.1 do."""
+    import pandas as pd
+
+    positions = dtype.categories.get_indexer(values.categories)
+    if (positions < 0).any():
+        codes = index_by_value(list(map(category_name, dtype.categories)))
+        positions = np.array([codes.get(category_name(each), -1) for each in values.categories])
+    # A blank has the code -1, which selects the appended one.
+    return pd.Categorical.from_codes(np.append(positions, -1)[values.codes], dtype=dtype)
+
+
+def cast_column(values: Any, dtype: StoredDtype) -> Any:
+    """Convert a pandas array to a chunk of those `RawTable.arrays` that have this dtype."""
+    import pandas as pd
+
+    if choose_value_type(dtype).kind != "O":
+        return _restore(values, dtype, keeps_codes=False)
+    if is_dictionary(values.dtype):
+        return values
+    codes, distinct = pd.array(as_text(values), "str").factorize()
+    return make_dictionary(codes.astype(np.int32), distinct.tolist())
+
+
+def choose_value_type(dtype: StoredDtype) -> np.dtype[Any]:
+    """Return the dtype in which a store keeps the values of one of the `RawTable.arrays`."""
+    kind = "O" if isinstance(dtype, dict) else as_pandas_dtype(dtype).kind
+    by_kind = {"f": np.float64, "i": np.int64, "m": np.int64, "M": np.int64, "u": np.uint64}
+    return np.dtype(by_kind.get(kind, object))
 
 
 def make_dictionary(codes: NDArray[np.int32], values: Collection[object]) -> Any:
@@ -202,5 +239,6 @@ def as_pandas_dtype(stored: StoredDtype) -> Any:
     import pandas as pd
 
     if isinstance(stored, dict):
-        return pd.CategoricalDtype(**stored)
+        categories = pd.Index(stored["categories"], stored.get("dtype"))
+        return pd.CategoricalDtype(categories, stored["ordered"])
     return pd.api.types.pandas_dtype(stored)

@@ -12,8 +12,11 @@ A period that is too short to compare two years gets a trend only if the user as
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
+from datetime import timezone, tzinfo
 from typing import TypeAlias
+from zoneinfo import ZoneInfo
 
 import numpy as np
 from numpy.typing import NDArray
@@ -170,3 +173,17 @@ def _move_by_years(days: Days, years: Days) -> Days:
     moved_dates = moved_months + days_into_month
     time_of_day = days % 1.0  # NaN for a missing time, which makes the result NaN again
     return np.asarray(moved_dates.astype(np.int64) + time_of_day)
+
+
+def name_zone(zone: tzinfo) -> str:
+    """Return a name from which pandas makes the same time zone, or else "UTC"."""
+    import pyarrow as pa
+
+    if isinstance(zone, ZoneInfo) and zone.key:
+        return zone.key
+    if (offset := zone.utcoffset(None)) is not None:
+        return str(timezone(offset))
+    # Arrow knows the zones of dateutil and pytz. One that was read from a file may have no name.
+    with suppress(KeyError, ValueError):
+        return ZoneInfo(pa.timestamp("us", zone).tz).key
+    return "UTC"

@@ -220,7 +220,7 @@ def _write(
     model: Encoded, store: Any, overwrite: bool, storage_options: Mapping[str, Any] | None
 ) -> None:
     # Imported here because zarr is slow to import.
-    from dask_dml._storage.zarr.atomic_write import save_arrays
+    from dask_dml._storage.zarr.saved_arrays import save_arrays
 
     attributes = {**model.data, "reader_version": _READER_VERSION}
     save_arrays(
@@ -428,8 +428,8 @@ def _read_stores(
     # Imported here because zarr is slow to import.
     from dask_dml._storage.remote_access import options_of
     from dask_dml._storage.zarr.archive import open_model
-    from dask_dml._storage.zarr.atomic_write import load_arrays
     from dask_dml._storage.zarr.job_folder import locate_model
+    from dask_dml._storage.zarr.saved_arrays import load_arrays
 
     check_options(storage_options, store, "store")
     stores = store if isinstance(store, list | tuple) else [store]

@@ -16,6 +16,7 @@ from zarr.buffer.cpu import Buffer
 from zarr.storage import MemoryStore, ZipStore
 
 from dask_dml._storage.remote_access import RetryingAccess, explain_access_errors
+from dask_dml._storage.zarr.commit import atomic_path
 from dask_dml._storage.zarr.job_folder import MODEL_FOLDER, STATUS_FILE
 from dask_dml._storage.zarr.locations import (
     METADATA_FILE,
@@ -38,7 +39,6 @@ from dask_dml._storage.zarr.zip_members import (
     is_json,
     pack_folder,
 )
-from dask_dml._utils.atomic_files import atomic_path
 from dask_dml._utils.paths import check_options, without_secrets
 from dask_dml._utils.storage_requests import open_filesystem
 from dask_dml.errors import StoreExistsError, StoreFormatError
@@ -176,8 +176,10 @@ def _check_archive_free(url: str, overwrite: bool, storage_options: Options) -> 
 @contextmanager
 def new_archive(store: Any, overwrite: bool, storage_options: Options) -> Iterator[Path]:
     """Yield the path for a store, which is packed into an archive if no exception is raised."""
+    check_options(storage_options, store, "store")
+    committing = atomic_path(store, storage_options)  # This notes the revision, so it comes first.
     check_model_free(store, overwrite, storage_options)
-    with atomic_path(store, storage_options) as temporary, TemporaryDirectory() as scratch:
+    with committing as temporary, TemporaryDirectory() as scratch:
         folder = Path(scratch, "model")
         yield folder
         pack_folder(folder, temporary)

@@ -1,181 +1,137 @@
-"""Write stores atomically, so that an old store is replaced only when the new one is complete.
+"""Write stores atomically: readers see all of a write or none, and of two writers one fails.
 
-A store is first written as a *staging copy*, which readers cannot open:
+Arrays are first written to a *staging copy*, which readers do not look at:
 
-- For a local folder, the staging copy is a hidden sibling folder. If the destination does not
-  exist, the copy is renamed to the destination. Otherwise the copy is moved into the old store, as
-  a subgroup named ``version-...``.
-- Object stores such as S3 cannot rename, so the copy is written directly to such a subgroup.
+- A new local store is written beside its place, and is committed by renaming that folder.
+- Any other write goes to a subgroup ``version-...`` of the store. It is committed by replacing the
+  store's *manifest*, the metadata of its root group, with one that names the subgroup; see
+  `commit`. The subgroup then holds all arrays, or rows that are appended to the earlier ones.
 
-A store's *manifest* is the metadata in its root group, which is a single file or object. The write
-is committed by replacing the manifest with one that points to the new subgroup. A writer that is
-interrupted before the commit leaves the old store intact, and one that is interrupted after it
-leaves the new store. Finally, any subgroups that the manifest does not refer to are removed.
-
-The manifest of a staging copy identifies the process that is writing it. If that process has died,
-the next writer of the same store removes the copy. A finished store may be published, so it does
-not identify its writer.
+A commit succeeds only if the manifest is the one that the writer started from. So all other copies
+that existed before a commit are useless after it, whether or not their writers are still running,
+and the winner removes them.
 """
 
 from __future__ import annotations
 
+import errno
 import logging
 import os
 import re
-import time
 import uuid
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
-from pathlib import Path
-from socket import gethostname
+from dataclasses import dataclass, field, replace
 from typing import Any
 
-import google_crc32c
-import numpy as np
-import psutil
 import zarr
-from numpy.typing import NDArray
 
-from dask_dml._storage.zarr.archive import is_archive, new_archive, open_model
+from dask_dml._storage.zarr.commit import FileRevision, overtaken_error
 from dask_dml._storage.zarr.locations import (
     METADATA_FILE,
     StoreLocation,
     is_version,
     list_names,
+    name_version,
     remove,
     resolve_location,
 )
-from dask_dml._storage.zarr.overwrite import (
-    CHECKPOINT_NAMES,
-    check_free,
-    check_replaceable,
-    list_unrelated_names,
-)
+from dask_dml._storage.zarr.overwrite import check_free, check_replaceable, list_root_arrays
 from dask_dml._storage.zarr.store import (
     FORMAT,
     Group,
-    ZarrArray,
-    mark_complete,
-    read_arrays,
+    encode_manifest,
+    list_versions,
     read_manifest,
-    read_store,
-    write_arrays,
-    write_manifest,
+    with_appended,
 )
-from dask_dml._utils.paths import retry_if_locked
-from dask_dml._utils.serialization import build_array, check_shape
-from dask_dml.errors import (
-    CorruptChunkError,
-    DaskDMLError,
-    DataError,
-    StoreError,
-    StoreExistsError,
-    StoreFormatError,
+from dask_dml._utils.atomic_files import (
+    DRAFT_NAME,
+    copy_permissions,
+    list_drafts,
+    name_draft,
+    rename_if_free,
 )
+from dask_dml.errors import DaskDMLError, StoreError, StoreExistsError
 
 logger = logging.getLogger(__name__)
 
-# Matches the name of a local staging copy: ".<name of the destination folder>.<ID>.partial".
-_STAGING_NAME = re.compile(r"\.(.+)\.([0-9a-f]{32})\.partial")
-# We cannot check whether a process on another machine is still running. A store that such a process
-# has left unfinished is therefore considered abandoned after this many seconds.
-_ABANDONED_AFTER_S = 7 * 24 * 3600.0
-# Tolerance for comparing process start times, in seconds. Adjusting the system clock shifts the
-# reported start time of a process.
-_CLOCK_STEP_S = 600.0
-# A complete local copy drops its writer just before it is renamed, and is then spared this long.
-_RENAMING_S = 600.0
-# The IDs of the staging copies (unfinished stores) that this process is writing right now. The PID
-# alone is not enough to identify them, since earlier, failed writes recorded the same PID.
-_WRITING: set[str] = set()
+_UID = re.compile("[0-9a-f]{32}")
+_NO_ROOM = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
 
-def save_arrays(
-    store: object,
-    arrays: dict[str, NDArray[Any]],
-    attributes: dict[str, Any],
-    overwrite: bool = False,
-    storage_options: Mapping[str, Any] | None = None,
-) -> None:
-    """Write named arrays and JSON attributes to a Zarr group; see `write_dataset` for ``store``.
+@dataclass(frozen=True)
+class Destination:
+    """The place of a store, as a writer has found it when it began.
 
-    The arrays may have any shape. Raises DataError unless they hold numbers, booleans or strings.
+    - ``kind``: "dataset", "model" or "checkpoint".
+    - ``extended``: the manifest of the store to which the write is appended, or else {}.
+    - ``job``: JSON that describes all that the written data depends on, if the write is resumable.
+    - ``resumed``: the staging copy that an interrupted run of the same job has left.
     """
-    if is_archive(store):
-        with new_archive(store, overwrite, storage_options) as folder:
-            save_arrays(folder, arrays, attributes)
-        return
-    location = resolve_location(store, storage_options)
-    plain = {name: _as_storable(name, np.asarray(values)) for name, values in arrays.items()}
-    kind = "checkpoint" if arrays.keys() == CHECKPOINT_NAMES else "model"
-    with staged_write(location, overwrite, kind) as group:
-        # Models are uncompressed so that other languages can read them without Blosc.
-        with explaining_write_errors(location, "save again. The store is left as it was"):
-            write_arrays(group, plain, compress=False)
-        dtypes = {name: np.asarray(values).dtype.str for name, values in arrays.items()}
-        checksums = {name: _checksum(values) for name, values in plain.items()}
-        # A finished checkpoint is marked as a model too, which is what `load_arrays` opens.
-        mark_complete(
-            group, "model", plain, {"dtypes": dtypes, "sums": checksums, "attributes": attributes}
-        )
 
+    location: StoreLocation
+    kind: str
+    manifest_file: FileRevision
+    extended: dict[str, Any] = field(default_factory=dict)
+    job: dict[str, Any] | None = None
+    resumed: StoreLocation | None = None
 
-def load_arrays(store: object) -> tuple[dict[str, NDArray[Any]], dict[str, Any]]:
-    """Read the arrays and attributes that `save_arrays` wrote, with identical dtypes and values.
+    @classmethod
+    def look_at(cls, location: StoreLocation, kind: str) -> Destination:
+        """Note what is at a location now. This must precede all checks of its content."""
+        return cls(location, kind, FileRevision.read(location.at(METADATA_FILE)))
 
-    Raises StoreFormatError if the store does not exist or is incomplete.
-    """
-    location = open_model(store, storage_options=None)
+    @classmethod
+    def open(cls, location: StoreLocation, kind: str, overwrite: bool) -> Destination:
+        """Begin to write a whole store. Raises StoreExistsError if `check_free` refuses."""
+        destination = cls.look_at(location, kind)
+        check_free(location, overwrite, kind)
+        return destination
 
-    def read(
-        arrays: dict[str, ZarrArray], manifest: dict[str, Any]
-    ) -> tuple[dict[str, NDArray[Any]], dict[str, Any]]:
-        for name, array in arrays.items():
-            if len(array.compressors) > 1:  # Zarr counts the checksum as a compressor.
-                raise StoreFormatError(
-                    f"array {name!r} of {location.url} is compressed, unlike those that dask_dml "
-                    "writes, and is not read: save the model again"
+    @classmethod
+    def resume(cls, location: StoreLocation, overwrite: bool, job: dict[str, Any]) -> Destination:
+        """Like `open`, for a dataset whose staging copy outlasts a failure.
+
+        Raises StoreExistsError if only another ``job`` has left a copy, unless ``overwrite``.
+        """
+        # The error below advises overwrite=True, so we first check that this would work.
+        destination = cls.open(location, "dataset", overwrite=True)
+        job = job | {"replaces": destination.manifest_file.revision}
+        current = list_versions(read_manifest(location))
+        copies = [copy for copy in _list_copies(location) if copy.name not in current]
+        jobs = [read_manifest(copy).get("job") for copy in copies]
+        resumed = copies[jobs.index(job)] if job in jobs else None
+        if not overwrite:
+            if resumed is None and any(jobs):
+                raise StoreExistsError(
+                    f"{location.url} is unfinished, and was begun with other arguments or before "
+                    "its source changed: pass overwrite=True to start over, or resume with the "
+                    "original arguments"
                 )
-        stored = read_arrays(arrays)
-        loaded = {}
-        for name, dtype in manifest["dtypes"].items():
-            values = stored.pop(name)
-            # Per-chunk checksums cannot detect chunks that were swapped between arrays.
-            if _checksum(values) != manifest["sums"][name]:
-                raise CorruptChunkError(
-                    f"{location.url}: array {name!r} has other values than when it was written, "
-                    "such as those of another array. Restore it from a copy, or write it again"
-                )
-            loaded[name] = _restore_dtype(values, np.dtype(dtype))
-        return loaded, manifest["attributes"]
+            ignored = [] if resumed is None else [resumed.name]
+            check_free(location, overwrite, "dataset", ignored)
+        return replace(destination, job=job, resumed=resumed)
 
-    return read_store(location, "model", read)
+    def check_up_to_date(self, sources: Iterable[str]) -> None:
+        """Refuse to replace a dataset with one that was made from it before its last append.
 
+        ``sources`` are names that contain the IDs of the datasets which the new one is made from.
+        """
+        manifest = {} if self.extended else read_manifest(self.location)
+        if "appended" not in manifest:
+            return
+        outdated = {manifest["uid"], *map(_get_uid, manifest["appended"][:-1])}
+        if any(outdated.intersection(_UID.findall(name)) for name in sources):
+            raise StoreExistsError(
+                f"rows have been appended to {self.location.url} since it was opened, and "
+                "overwriting it would lose them: open it again, and repeat the call"
+            )
 
-def _as_storable(name: str, values: NDArray[Any]) -> NDArray[Any]:
-    """Return text as an object array, and numbers in native byte order, or raise DataError."""
-    kind = values.dtype.kind
-    is_text = kind in "UT" or (kind == "O" and all(isinstance(item, str) for item in values.flat))
-    if is_text:
-        return values.astype(object)
-    if kind in "biufc":
-        return values.astype(values.dtype.newbyteorder("="), copy=False)
-    raise DataError(f"array {name!r} holds {values.dtype} values: numbers or strings are needed")
-
-
-def _restore_dtype(values: NDArray[Any], dtype: np.dtype[Any]) -> NDArray[Any]:
-    """Convert stored strings or numbers back to the ``dtype`` that they had when saved."""
-    if values.dtype.kind == "O":
-        return build_array(dtype, values.shape, values.ravel().tolist())
-    check_shape(values.shape)  # A forged file may declare a vast empty array.
-    return values.astype(dtype, casting="equiv", copy=False)
-
-
-def _checksum(values: NDArray[Any]) -> int:
-    is_text = values.dtype.kind == "O"
-    content = "\0".join(values.ravel()).encode() if is_text else values.ravel().view(np.uint8)
-    return int(google_crc32c.value(content))
+    def check_unchanged(self) -> None:
+        """Raise StoreExistsError if another writer has committed since this one began."""
+        if self.manifest_file.has_changed():
+            raise overtaken_error(self.location) from None
 
 
 @contextmanager
@@ -186,337 +142,158 @@ def explaining_write_errors(location: StoreLocation, next_step: str) -> Iterator
     except DaskDMLError:
         raise
     except OSError as error:
-        raise StoreError(
-            f"{location.url} could not be written ({error}): check its free space and "
-            f"permissions, and {next_step}"
-        ) from error
+        raise _write_error(location, error, next_step) from error
+
+
+def _write_error(location: StoreLocation, error: Exception, next_step: str) -> StoreError:
+    return StoreError(
+        f"{location.url} could not be written ({error}), and is left as it was: check its free "
+        f"space and permissions, and {next_step}"
+    )
 
 
 @contextmanager
-def staged_write(
-    location: StoreLocation,
-    overwrite: bool,
-    kind: str = "dataset",
-    job: dict[str, Any] | None = None,
-) -> Iterator[Group]:
-    """Yield an empty group that becomes the store if the ``with`` block finishes without error.
+def staged_write(destination: Destination) -> Iterator[Group]:
+    """Yield the group of a staging copy, which is committed if the block ends without an error.
 
-    The yielded group is called the staging copy, and the block must call `mark_complete` on it.
+    The block must call `mark_complete` on it. The group is empty, unless a job is resumed.
 
-    ``job`` makes the write resumable. It is a JSON description of everything that the written data
-    depends on. If it is given, the staging copy is kept after a failure. A later call with the same
-    ``job`` yields that copy again, with all the data that was already written.
-
-    With ``overwrite``, the group replaces an existing store, as well as any unfinished staging copy
-    from a different job. ``kind`` is "dataset", "model" or "checkpoint".
-
-    Raises StoreExistsError if `check_free` refuses the destination.
+    Raises StoreExistsError if another writer has committed since the destination was opened.
     """
-    staging = _prepare_staging_copy(location, overwrite, kind, job)
-    uid = staging.manifest["uid"]
-    _WRITING.add(uid)
+    location = destination.location
+    destination.check_unchanged()
+    staging = destination.resumed or _place_staging_copy(destination)
+    uid = _get_uid(staging.name)
+    is_sent = False
     try:
-        try:
-            _claim(staging.location, staging.manifest)
-            yield zarr.open_group(staging.location.store, mode="r+", zarr_format=3)
-            check_replaceable(location, kind)  # Someone may have written there meanwhile.
-            written = _move_into_place(location, staging.location, overwrite)
-        except BaseException:
-            _give_up(staging.location, is_resumable=job is not None)
+        if destination.resumed is None:
+            _create_staging_copy(destination, staging)
+        yield zarr.open_group(staging.store, mode="r+", zarr_format=3)
+        superseded = _list_superseded(destination, staging)
+        is_sent = True
+        if not _commit(destination, staging):
+            raise overtaken_error(location)
+    except Exception as error:
+        # A commit may have arrived although its answer has not.
+        if not (is_sent and _has_arrived(location, uid)):
+            _give_up(destination, staging, is_sent)
+            # The winner removes this copy, which can show as any error.
+            destination.check_unchanged()
+            # Other such errors may be the source's, and a job has other advice.
+            is_full = isinstance(error, OSError) and error.errno in _NO_ROOM
+            if is_full and destination.job is None:
+                raise _write_error(location, error, "repeat the call") from error
             raise
-        is_subgroup = written != location  # Otherwise the renaming has committed the store.
-        replaced_version = _commit_version(location, written) if is_subgroup else None
-    finally:
-        _WRITING.discard(uid)
+    except BaseException:
+        if not is_sent:
+            _give_up(destination, staging, is_sent)
+        raise
 
     try:
-        if is_subgroup:
-            _drop_writer(written)
-        _clean_up(location, written, replaced_version)
+        for each in superseded:
+            remove(each)
     except Exception as error:  # noqa: BLE001 - the store is complete in any case
         logger.warning(
             "%s is complete, but what it replaces could not be removed: %s", location.url, error
         )
 
 
-def _give_up(staging: StoreLocation, is_resumable: bool) -> None:
-    """After a failed write, remove its staging copy, or leave it for a later call to resume."""
-    # An error here would mask the original one. The next writer removes what is left behind.
-    with suppress(Exception):
-        if is_resumable:
-            _mark_abandoned(staging)
-        else:
+def _place_staging_copy(destination: Destination) -> StoreLocation:
+    """Choose where a new staging copy goes, without writing anything."""
+    uid = uuid.uuid4().hex
+    location = destination.location
+    if location.folder is not None and destination.manifest_file.revision is None:
+        folder = location.folder.resolve()
+        is_vacant = not (list_names(location) or folder.is_mount())
+        if not folder.exists() or (is_vacant and os.access(folder.parent, os.W_OK)):
+            return resolve_location(name_draft(folder, uid))
+    return location.at(name_version(uid))
+
+
+def _get_uid(name: str) -> str:
+    """Return the ID in the name of a subgroup or a draft."""
+    return str(_UID.findall(name)[-1])
+
+
+def _create_staging_copy(destination: Destination, staging: StoreLocation) -> None:
+    manifest: dict[str, Any] = {
+        "format": FORMAT,
+        "kind": destination.kind,
+        "state": "writing",
+        "uid": _get_uid(staging.name),
+    }
+    if destination.job is not None:
+        manifest["job"] = destination.job
+    if staging.folder is not None:
+        staging.folder.mkdir(parents=True)
+        folder = destination.location.folder
+        if folder is not None and folder.exists():
+            copy_permissions(folder, staging.folder)
+    # As a commit, this finds out at once if the server refuses conditions.
+    _commit_manifest(FileRevision(staging.at(METADATA_FILE), revision=None), manifest)
+
+
+def _commit(destination: Destination, staging: StoreLocation) -> bool:
+    """Make a complete staging copy the store, or its last rows. Returns False after a lost race."""
+    if not is_version(staging.name):
+        assert staging.folder is not None
+        assert destination.location.folder is not None
+        return rename_if_free(staging.folder, destination.location.folder.resolve())
+    if destination.extended:
+        manifest = with_appended(destination.extended, staging.name)
+    else:
+        manifest = read_manifest(staging) | {"version": staging.name}
+    return _commit_manifest(destination.manifest_file, manifest)
+
+
+def _commit_manifest(file: FileRevision, manifest: dict[str, Any]) -> bool:
+    with file.drafting() as new:
+        new.write_bytes(encode_manifest(manifest))
+        return file.commit(new)
+
+
+def _has_arrived(location: StoreLocation, uid: str) -> bool:
+    """Whether the staging copy with this ID has become a part of the store."""
+    try:
+        manifest = read_manifest(location)
+    except StoreError as error:
+        raise StoreError(
+            f"{error}. The write to {location.url} may have succeeded, so look at the store before "
+            "you repeat it"
+        ) from None
+    return manifest.get("uid") == uid or name_version(uid) in list_versions(manifest)
+
+
+def _give_up(destination: Destination, staging: StoreLocation, is_sent: bool) -> None:
+    """Remove the staging copy of a failed write, unless it may yet be resumed or committed."""
+    is_remote = destination.location.folder is None
+    may_be_on_its_way = is_sent and is_remote and not destination.manifest_file.has_changed()
+    if destination.job is None and not may_be_on_its_way:
+        # An error here would mask the original one. The next writer removes what is left behind.
+        with suppress(Exception):
             remove(staging)
 
 
-def _prepare_staging_copy(
-    location: StoreLocation, overwrite: bool, kind: str, job: dict[str, Any] | None
-) -> StagingCopy:
-    """Check the destination of `staged_write`, and return the copy to resume or a new one."""
-    if job is not None:
-        # `_get_resumable_copy` may advise overwrite=True, so first check that this would work.
-        check_free(location, overwrite=True, kind=kind)
-        resumable = _get_resumable_copy(location, job, overwrite)
-        if resumable is not None:
-            check_free(location, overwrite, kind, ignored=[resumable.location.name])
-            return resumable
-    check_free(location, overwrite, kind)
-    return _plan_staging_copy(location, kind, job)
-
-
-def _plan_staging_copy(
-    location: StoreLocation, kind: str, job: dict[str, Any] | None
-) -> StagingCopy:
-    """Choose the place and the manifest of a new staging copy, without writing anything."""
-    uid = uuid.uuid4().hex
-    if location.folder is None:
-        staging_location = location.at(f"version-{uid}")
-    else:
-        folder = location.folder.resolve()
-        staging_location = resolve_location(folder.with_name(f".{folder.name}.{uid}.partial"))
-    manifest = {"format": FORMAT, "kind": kind, "state": "writing", "uid": uid}
-    if job is not None:
-        manifest["job"] = job
-    return StagingCopy(staging_location, manifest)
-
-
-def remove_abandoned(location: StoreLocation) -> None:
-    """Remove unfinished stores whose writers have stopped from a folder of several stores."""
-    for name in filter(_STAGING_NAME.fullmatch, list_names(location)):
-        staging = StagingCopy(location.at(name), read_manifest(location.at(name)))
-        if not staging.is_being_written:
-            remove(staging.location)
-
-
-@dataclass(frozen=True)
-class StagingCopy:
-    """A store that is still being written, or whose writer was interrupted.
-
-    ``manifest`` is the store's metadata. It is empty if the store was deleted and a late task then
-    recreated the folder by writing a chunk to it.
-    """
-
-    location: StoreLocation
-    manifest: dict[str, Any]
-
-    @property
-    def is_being_written(self) -> bool:
-        """Whether the writing process may still be running.
-
-        The manifest's entry "writer" describes that process. It is removed when the copy is
-        finished, and set to None when the writer gives up.
-        """
-        is_finished = "writer" not in self.manifest
-        if is_finished:
-            return self._is_being_renamed
-        writer = self.manifest["writer"]
-        is_abandoned = writer is None
-        if is_abandoned:
-            return False
-        if writer["machine"] == _this_machine() and writer["pid"] == os.getpid():
-            return self.manifest["uid"] in _WRITING
-        return is_running(writer, time.time())
-
-    @property
-    def _is_being_renamed(self) -> bool:
-        """Whether a local copy was completed so recently that its writer may yet rename it.
-
-        This is never true of a ``version-...`` subgroup, which is committed without renaming.
-        """
-        folder = self.location.folder
-        if folder is None or is_version(folder.name) or self.manifest.get("state") != "complete":
-            return False
-        try:
-            return time.time() < folder.stat().st_mtime + _RENAMING_S
-        except FileNotFoundError:
-            return False
-
-
-def _list_staging_copies(location: StoreLocation) -> list[StagingCopy]:
-    """List the unfinished and outdated copies of a store, leaving out its current version."""
-    candidates = [location.at(name) for name in list_names(location) if is_version(name)]
+def _list_copies(location: StoreLocation) -> list[StoreLocation]:
+    """List the subgroups of a store and the staging copies beside it, committed or not."""
+    copies = [location.at(name) for name in list_names(location) if is_version(name)]
     if location.folder is not None:
-        folder = location.folder.resolve()
-        for path in folder.parent.glob(".*.partial"):
-            match = _STAGING_NAME.fullmatch(path.name)
-            if match is not None and match[1] == folder.name:
-                candidates.append(resolve_location(path))
-    copies = [StagingCopy(candidate, read_manifest(candidate)) for candidate in candidates]
-    # We look up the current version last, because another process may have made one of these
-    # copies the current version while we were listing them.
-    current = read_manifest(location).get("version") if copies else None
-    return [staging for staging in copies if staging.location.name != current]
+        copies += map(resolve_location, list_drafts(location.folder.resolve()))
+    return copies
 
 
-def _get_resumable_copy(
-    location: StoreLocation, job: dict[str, Any], overwrite: bool
-) -> StagingCopy | None:
-    """Return the unfinished store that an interrupted run of the same ``job`` left, or None.
-
-    Raises StoreExistsError if only a different job has left one, unless ``overwrite`` is set.
-    """
-    abandoned = [
-        staging for staging in _list_staging_copies(location) if not staging.is_being_written
-    ]
-    for staging in abandoned:
-        if staging.manifest.get("job") == job:
-            return staging
-    for staging in abandoned:
-        if "job" in staging.manifest and not overwrite:
-            raise StoreExistsError(
-                f"{staging.location.url} is unfinished, and was begun with other arguments or "
-                "before its source changed: pass overwrite=True to start over, or resume with the "
-                "original arguments"
-            )
-    return None
+def _list_superseded(destination: Destination, staging: StoreLocation) -> list[StoreLocation]:
+    """List all that is of no use once this staging copy has been committed."""
+    location = destination.location
+    kept = [staging.name, *list_versions(destination.extended)]
+    superseded = [copy for copy in _list_copies(location) if copy.name not in kept]
+    if not destination.extended:
+        check_replaceable(location, destination.kind)  # Someone may have written there meanwhile.
+        superseded += map(location.at, list_root_arrays(location))
+    return superseded
 
 
-def _move_into_place(
-    location: StoreLocation, written: StoreLocation, overwrite: bool
-) -> StoreLocation:
-    """Move the newly written store ``written`` to ``location``, and return its new location.
-
-    A local folder is renamed to ``location``. If a store already exists there, the folder becomes
-    a ``version-...`` subgroup of that store instead. If ``written`` is already such a subgroup, it
-    is not moved.
-
-    Without ``overwrite``, a store that has appeared in the meantime raises StoreExistsError.
-    """
-    is_already_subgroup = written.folder is None or is_version(written.name)
-    if is_already_subgroup:
-        if not overwrite and read_manifest(location):
-            raise _overtaken_error(location)
-        return written
-
-    assert location.folder is not None
-    assert written.folder is not None
-    folder = location.folder.resolve()
-    if _rename_to_free_folder(written, folder):
-        return location
-    if not overwrite:
-        raise _overtaken_error(location)
-    version = f"version-{read_manifest(written)['uid']}"
-    retry_if_locked(written.folder.rename, folder / version)
-    return location.at(version)
-
-
-def _overtaken_error(location: StoreLocation) -> StoreExistsError:
-    return StoreExistsError(
-        f"{location.url} was written by someone else meanwhile: pass overwrite=True or choose "
-        "another name"
-    )
-
-
-def _rename_to_free_folder(written: StoreLocation, folder: Path) -> bool:
-    """Rename a local staging copy to ``folder``. Returns False if something is already there."""
-    assert written.folder is not None
-    with suppress(OSError):
-        folder.rmdir()  # Windows does not rename onto an empty folder.
-    if (folder / METADATA_FILE).exists():
-        return False
-    # We edit the manifest now, since after the renaming that could undo another writer's commit.
-    _drop_writer(written)
-    try:
-        retry_if_locked(written.folder.rename, folder)
-    except OSError:
-        if not folder.exists():
-            raise
-        # The folder is taken, so this remains a staging copy and needs its writer back.
-        _claim(written, read_manifest(written))
-        return False
-    return True
-
-
-def _claim(staging: StoreLocation, manifest: dict[str, Any]) -> None:
-    """Record this process as the writer of a staging copy, so that others do not remove it."""
-    write_manifest(staging.store, manifest | {"writer": describe_this_process()})
-
-
-def _drop_writer(written: StoreLocation) -> None:
-    """Remove the description of the writing process from the manifest of a finished store."""
-    manifest = read_manifest(written)
-    if manifest.pop("writer", None) is not None:
-        write_manifest(written.store, manifest)
-
-
-def _commit_version(location: StoreLocation, written: StoreLocation) -> str | None:
-    """Make ``written`` the store's current version, and return the name of the previous one."""
-    manifest = read_manifest(written) | {"version": written.name}
-    manifest.pop("writer", None)
-    replaced: str | None = read_manifest(location).get("version")
-    try:
-        write_manifest(location.store, manifest)
-    except BaseException:
-        # The write may have succeeded despite the error, so we keep the new version and let the
-        # next writer decide whether to remove it.
-        with suppress(Exception):
-            _mark_abandoned(written)
-        raise
-    return replaced
-
-
-def _mark_abandoned(staging: StoreLocation) -> None:
-    """Record that no process is writing this unfinished store, so a later call can resume it."""
-    write_manifest(staging.store, read_manifest(staging) | {"writer": None})
-
-
-def _clean_up(location: StoreLocation, written: StoreLocation, replaced: str | None) -> None:
-    """Remove the replaced store's data, and any unfinished copies whose writers have stopped.
-
-    ``written`` is where the new arrays are, and ``replaced`` names the previous version's subgroup,
-    if there was one.
-    """
-    for staging in _list_staging_copies(location):
-        if staging.location.name == replaced or not staging.is_being_written:
-            remove(staging.location)
-    is_subgroup = written != location
-    if is_subgroup:
-        _remove_root_arrays(location)
-
-
-def _remove_root_arrays(location: StoreLocation) -> None:
-    """Remove the arrays and links in a store's root group, which a subgroup has superseded.
-
-    The manifest and the versions stay, and so do the user's own files, such as notes.
-    """
-    unrelated = list_unrelated_names(location)
-    for name in list_names(location):
-        if name == METADATA_FILE or is_version(name):
-            continue
-        child = location.at(name)
-        is_link = child.folder is not None and child.folder.is_symlink()
-        belongs_to_user = name in unrelated and not is_link
-        if not belongs_to_user:
-            remove(child)
-
-
-def describe_this_process() -> dict[str, Any]:
-    """Describe this process, so that other processes can check whether it is still running."""
-    return {"machine": _this_machine(), "pid": os.getpid(), "began_s": time.time()}
-
-
-def _this_machine() -> str:
-    """Return an identifier that is shared by all processes that can see each other's PIDs."""
-    try:
-        boot = Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
-        return f"{boot}-{Path('/proc/self/ns/pid').stat().st_ino}"
-    except OSError:
-        return f"{gethostname()}-{uuid.getnode():x}"
-
-
-def is_running(writer: dict[str, Any], now_s: float) -> bool:
-    """Whether the process described by ``writer`` may still be running.
-
-    ``writer`` is the dict that `describe_this_process` returned in that process. A process on
-    another machine cannot be checked, and counts as running for `_ABANDONED_AFTER_S`.
-    """
-    if writer["machine"] != _this_machine():
-        return now_s < float(writer["began_s"]) + _ABANDONED_AFTER_S
-    try:
-        process_start_s = psutil.Process(writer["pid"]).create_time()
-    except psutil.NoSuchProcess:
-        return False
-    except psutil.AccessDenied:
-        return True
-    # A process that started later has merely been given the same PID.
-    return process_start_s < float(writer["began_s"]) + _CLOCK_STEP_S
+def remove_drafts(location: StoreLocation) -> None:
+    """Remove the unfinished stores from a folder of stores that has only one writer."""
+    for name in filter(DRAFT_NAME.fullmatch, list_names(location)):
+        remove(location.at(name))

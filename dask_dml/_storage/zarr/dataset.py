@@ -2,14 +2,14 @@
 
 The store's root group holds the features ``X`` (see `zarr.feature_formats`), optionally ``y``,
 ``sample_weight`` and ``ids`` of shape (n,), and a group ``sample`` with a small random sample of
-the rows.
+the rows. Appended rows have the same arrays in subgroups; see `parts`.
 """
 
 from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
@@ -25,11 +25,9 @@ from dask_dml._partitions.blocks.parties.access import (
 )
 from dask_dml._partitions.collections.base_dataset import BaseDataset
 from dask_dml._partitions.collections.chunking import (
-    BlockGrid,
     Layout,
     Overview,
     as_html,
-    check_layout,
     make_grid,
 )
 from dask_dml._partitions.collections.compute import current_workers
@@ -41,27 +39,17 @@ from dask_dml._partitions.collections.indexing import (
 )
 from dask_dml._partitions.collections.raw_columns import RawColumns
 from dask_dml._partitions.collections.raw_table import RawTable
-from dask_dml._partitions.values.names import default_names
 from dask_dml._partitions.values.targets import count_numbers
-from dask_dml._storage.zarr.column_arrays import ColumnArrays
-from dask_dml._storage.zarr.feature_formats import CategoricalFeatures, features_of, working_type
+from dask_dml._storage.zarr.feature_formats import CategoricalFeatures
 from dask_dml._storage.zarr.locations import StoreLocation, resolve_location
-from dask_dml._storage.zarr.store import (
-    COLUMNS_GROUP,
-    ZarrArray,
-    lock_array,
-    read_arrays,
-    read_chunk,
-    read_store,
-)
+from dask_dml._storage.zarr.parts import MAX_STORED_CLASSES
+from dask_dml._storage.zarr.store import ZarrArray, read_store
+from dask_dml._storage.zarr.stored_rows import StoredRows
 from dask_dml._utils.objects import shorten_list
 from dask_dml.errors import IncompatibleError, StoreFormatError
 
 if TYPE_CHECKING:
     from dask_dml._storage.zarr.rechunk import ProgressCallback
-
-# The distinct values of an integer y are recorded as classes only if there are at most this many.
-MAX_STORED_CLASSES = 1_000
 
 
 @dataclass(frozen=True)
@@ -87,8 +75,7 @@ class Dataset(BaseDataset):
         or CSR if the features are sparse. Categorical columns appear one-hot encoded, but are
         stored as integer codes until they are computed. Integer features keep their dtype.
     y : dask array of shape (n_rows,) or None
-        The target as it was written, with the same row chunks as X. None if the target is in the
-        store of another party (federated learning).
+        The target as it was written, with the same row chunks as X, or None if there is none.
     sample_weight, ids : dask array of shape (n_rows,) or None
     unencoded_columns : list of str
         The columns of dates and text, which are not features. If there are any, ``X`` and
@@ -137,67 +124,40 @@ class Dataset(BaseDataset):
     [[0.0, 1.0], [2.0, 3.0]]
     """
 
-    def __init__(
-        self,
-        location: StoreLocation,
-        manifest: dict[str, Any],
-        grid: BlockGrid,
-        arrays: dict[str, ZarrArray],
-        owner: str | None = None,
-    ) -> None:
-        self.owner = owner
+    def __init__(self, location: StoreLocation, rows: StoredRows) -> None:
+        schema = rows.schema
+        manifest = schema.manifest
+        self.owner = rows.owner
         self._location = location
-        self._manifest = manifest
-        self._features = features_of(manifest)
-        self._arrays = arrays
-        self.grid = grid
+        self._rows = rows
+        self._features = schema.features
+        self.grid = rows.grid
         self.layout: Layout = manifest["layout"]
-        names = manifest["feature_names"]
-        self.feature_names = default_names(grid.n_columns) if names is None else list(names)
+        self.feature_names = schema.feature_names
         self.target: str | None = manifest["target"]
         self.sample_shape = _read_sample_shape(manifest, location.url)
         self.storage = self._features.storage
         n_values_by_block = manifest["features"].get("values")  # only in sparse stores
         self.n_values: int | None = None if n_values_by_block is None else sum(n_values_by_block)
-        self._raw_columns = replace(
-            RawColumns.of_features(
-                self.feature_names,
-                one_hot=manifest.get("one_hot", {}),
-                categorical=manifest["features"].get("categories", {}),
-            ),
-            has_nan_blanks=manifest.get("has_nan_blanks", "one_hot" in manifest),
-            dtype=working_type(self._features.dtype).name,
-            decimals=manifest.get("decimals", {}),
-            na_values=manifest.get("na_values", []),
-        )
-        self.block_nbytes = self._features.block_nbytes(grid)
+        self._raw_columns = schema.columns
+        self.block_nbytes = self._features.block_nbytes(self.grid)
         self.url = location.url
-        self.classes = _read_classes(manifest)
+        self.classes = schema.classes
         self._has_amounts = bool(manifest.get("has_amounts"))  # see `open_party_dataset`
-        stores_label_indices = manifest["labels"] is not None  # Integers are stored as they are.
-        self._labels = self.classes if stores_label_indices else None
+        self._labels = schema.labels
 
     @cached_property
     def _table(self) -> RawTable:
-        entries = dict(self._manifest.get("table", {}))
-        arrays = {
-            name: self._map_chunks(
-                partial(ColumnArrays.open(self._arrays, path).read, entries["dtypes"][name]),
-                name=path,
-                dtype=np.dtype(object),
-            )
-            for name, path in entries.pop("paths", {}).items()
-        }
-        return RawTable(**entries, arrays=arrays)
+        return self._rows.read_table()
 
     @cached_property
     def _matrix(self) -> da.Array:
-        return self._features.blocks(self._arrays, self.grid, self._name_array("X"))
+        return self._rows.read_features()
 
     @cached_property
     def y(self) -> da.Array | None:
         """The target as it was written, a dask array of shape (n_rows,), or None."""
-        stored = self._column("y")
+        stored = self._rows.read_vector("y")
         if stored is None or self._labels is None:
             return stored
         decode_labels: Any = partial(np.take, self._labels)
@@ -209,25 +169,19 @@ class Dataset(BaseDataset):
     @cached_property
     def sample_weight(self) -> da.Array | None:
         """The sample weights, a dask array of shape (n_rows,), or None."""
-        return self._column("sample_weight")
+        return self._rows.read_vector("sample_weight")
 
     @cached_property
     def ids(self) -> da.Array | None:
         """The ids of the rows, a dask array of shape (n_rows,), or None."""
-        return self._column("ids")
+        return self._rows.read_vector("ids")
 
     @cached_property
     def sample(self) -> Sample:
         """A small random sample of the rows, as NumPy arrays."""
         self._require_encoded()
-        parts = read_arrays(
-            {
-                name: self._arrays[f"sample/{name}"]
-                for name in ("y", "index", "sample_weight")
-                if f"sample/{name}" in self._arrays
-            }
-        )
-        X = self._features.read_sample(self._arrays, self.n_columns)
+        parts = self._rows.read_sample(["X", "y", "index", "sample_weight"])
+        X = parts["X"].to_csr() if self.storage == "categorical" else parts["X"]
         y = parts.get("y")
         if y is not None and self._labels is not None:
             y = self._labels[y]
@@ -308,9 +262,10 @@ class Dataset(BaseDataset):
         -----
         New blocks are built in groups, by reading in full every old block that the group overlaps.
         More memory allows larger groups, so fewer old blocks have to be read more than once.
+        The copy has appended rows in the same blocks as the others.
         Dates and text are copied last, column by column, and from the start if the copy resumes.
         """
-        from dask_dml._storage.zarr.rechunk import DatasetArrays, repartition
+        from dask_dml._storage.zarr.rechunk import repartition
 
         if self.owner is not None:
             raise access_error(self.owner)  # now, before an unfinished copy is left behind
@@ -331,10 +286,8 @@ class Dataset(BaseDataset):
                 "cuts them: use layout='horizontal', or write dense blocks of its X with "
                 "write_dataset"
             )
-        source = DatasetArrays(self._features, self.grid, self._arrays)
         repartition(
-            source,
-            self._manifest,
+            self._rows,
             location,
             layout=layout,
             features=features,
@@ -342,9 +295,6 @@ class Dataset(BaseDataset):
             overwrite=overwrite,
             memory_bytes=memory_bytes,
             callbacks=callbacks,
-            columns={
-                f"{COLUMNS_GROUP}/{j}": own for j, own in enumerate(self._table.arrays.values())
-            },
         )
         return open_single_dataset(location)
 
@@ -389,43 +339,18 @@ class Dataset(BaseDataset):
     @property
     def described_target(self) -> str:
         """The target's name and number of classes, for display."""
-        if "y" not in self._arrays:
+        if "y" not in self._rows.vector_dtypes:
             return "none"
         n_classes = "" if self.classes is None else f" ({len(self.classes)} classes)"
         return f"{self.target or 'y'}{n_classes}"
 
     @property
     def uid(self) -> str:
-        """A unique identifier of this dataset. Overwriting the store produces a new identifier."""
-        return str(self._manifest["uid"])
+        """A unique identifier of this dataset. It changes if rows are overwritten or appended."""
+        return self._rows.uids[-1]
 
     def __dask_tokenize__(self) -> tuple[str, str, str | None]:
         return "dask_dml.Dataset", self.uid, self.owner
-
-    def _name_array(self, name: str) -> str:
-        """Return the name of the dask array that reads the Zarr array ``name``."""
-        # A locked dataset needs its own keys, or Dask could reuse the results of an unlocked one.
-        suffix = "" if self.owner is None else f"-of-{self.owner}"
-        return f"dml-{self.uid}-{name}{suffix}"
-
-    def _column(self, name: str) -> da.Array | None:
-        """Return "y", "sample_weight" or "ids" as they are stored, or None if they are not."""
-        if name not in self._arrays:
-            return None
-        array = self._arrays[name]
-        dtype = np.dtype(object) if array.dtype.kind in "TO" else array.dtype.newbyteorder("=")
-        return self._map_chunks(partial(read_chunk, array), name, dtype)
-
-    def _map_chunks(self, read: Callable[..., object], name: str, dtype: np.dtype[Any]) -> da.Array:
-        """Return a value for each row, from a function that reads the chunk ``block_id``."""
-        blocks: da.Array = da.map_blocks(
-            read,
-            chunks=(self.grid.row_chunks,),
-            dtype=dtype,
-            meta=np.empty(0, dtype=dtype),
-            name=self._name_array(name),
-        )
-        return blocks
 
 
 def open_single_dataset(store: Any, storage_options: Mapping[str, Any] | None = None) -> Dataset:
@@ -444,8 +369,7 @@ def open_party_dataset(
     require_enough_rows(party, dataset.n_rows, "in its store")
     if dataset._labels is not None or not _holds_amounts(dataset.y, dataset.classes):
         return dataset
-    manifest = dataset._manifest | {"classes": None, "has_amounts": True}
-    return Dataset(dataset._location, manifest, dataset.grid, dataset._arrays)
+    return Dataset(dataset._location, dataset._rows.with_entries(classes=None, has_amounts=True))
 
 
 def _holds_amounts(y: da.Array, classes: NDArray[Any] | None) -> bool:
@@ -477,24 +401,13 @@ def count_target_numbers(dataset: Dataset) -> float:
     """Apply `count_numbers` to the targets of a dataset's stored sample."""
     if dataset.y is None:
         return 0
-    (y,) = read_arrays({"y": dataset._arrays["sample/y"]}).values()
+    y = dataset._rows.read_sample(["y"])["y"]
     return count_numbers(y if dataset._labels is None else dataset._labels[y])
 
 
 def lock_dataset(dataset: Dataset, party: str) -> Dataset:
     """Return the same dataset, with chunks that only the workers of ``party`` can read."""
-    arrays = {name: lock_array(array, party) for name, array in dataset._arrays.items()}
-    return Dataset(dataset._location, dataset._manifest, dataset.grid, arrays, owner=party)
-
-
-def _read_classes(manifest: dict[str, Any]) -> NDArray[Any] | None:
-    """Return the classes of the target in the kind of dtype that it had, or None without any."""
-    if manifest["classes"] is None:
-        return None
-    label_kind = manifest["labels"]  # None for integers, whose dtype NumPy infers
-    dtype_of_kind = {"O": object, "U": str, "b": bool}
-    classes: NDArray[Any] = np.array(manifest["classes"], dtype=dtype_of_kind.get(label_kind))
-    return classes
+    return Dataset(dataset._location, dataset._rows.lock(party))
 
 
 def _read_sample_shape(manifest: dict[str, Any], url: str) -> tuple[int, ...]:
@@ -515,31 +428,6 @@ def _open_arrays(
     location: StoreLocation, arrays: dict[str, ZarrArray], manifest: dict[str, Any]
 ) -> Dataset:
     """Build a `Dataset`, after checking that the store's arrays match its metadata (manifest)."""
-    n_rows = manifest["n_rows"]
-    n_columns = manifest["n_columns"]
-    features = features_of(manifest)
-    grid = features.grid(arrays, n_rows, n_columns)
-    check_layout(manifest["layout"])
-    vector_names = {"y", "sample_weight", "ids"} & arrays.keys()
-    vector_names |= {name for name in arrays if name.startswith(f"{COLUMNS_GROUP}/")}
-    expected_shapes: dict[str, tuple[int, ...]] = dict.fromkeys(vector_names, (n_rows,))
-    expected_shapes["sample/index"] = (manifest["sample"]["rows"],)
-    for name, spec in zip(features.names, features.array_specs(grid), strict=True):
-        expected_shapes[name] = spec.shape
-
-    mismatches = [
-        f"{name} is {arrays[name].shape}, not {shape}"
-        for name, shape in expected_shapes.items()
-        if arrays[name].shape != shape
-    ]
-    if manifest["feature_names"] is not None and len(manifest["feature_names"]) != n_columns:
-        mismatches.append(f"{len(manifest['feature_names'])} names for {n_columns} columns")
-    if any(arrays[name].chunks[0] != grid.row_chunks[0] for name in vector_names):
-        mismatches.append("row chunks are unequal")
-    if mismatches:
-        raise StoreFormatError(
-            f"manifest and arrays of {location.url} disagree: {'; '.join(mismatches)}"
-        )
-    dataset = Dataset(location, manifest, grid, arrays)
+    dataset = Dataset(location, StoredRows.open(location, arrays, manifest))
     _ = dataset._table  # A damaged entry is to raise now.
     return dataset

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import cached_property, partial
+from functools import cached_property
 from typing import Any, ClassVar
 
 import dask.array as da
@@ -135,17 +135,13 @@ class FeatureFormat:
         parts = read_arrays({name: arrays[f"sample/{name}"] for name in self.names})
         return self.join(list(parts.values()), n_columns)
 
-    def blocks(self, arrays: Arrays, grid: BlockGrid, name: str) -> da.Array:
-        """Return a dask array called ``name`` that reads the blocks lazily."""
-        feature_arrays = {path: arrays[path] for path in self.names}
-        array: da.Array = da.map_blocks(
-            partial(self.read, feature_arrays, (grid.n_rows, grid.n_columns)),
-            chunks=(grid.row_chunks, grid.column_chunks),
-            dtype=self.dtype,
-            meta=np.empty((0, 0), dtype=self.dtype),
-            name=name,
-        )
-        return array
+    def wrap(self, X: da.Array) -> da.Array:
+        """Give an array of this format's blocks the class that knows them."""
+        return X
+
+    def list_chunks(self, block_id: BlockId) -> list[tuple[str, BlockId]]:
+        """Return the arrays that hold a block, each with the index of its chunk."""
+        return [(name, block_id) for name in self.names]
 
     def block_nbytes(self, grid: BlockGrid) -> tuple[int, ...]:
         """Return the in-memory size in bytes of each block of rows, including all its columns."""
@@ -257,9 +253,8 @@ class SparseFeatures(FeatureFormat):
             indices = indices[:n_values].copy()
         return self.join([data, indices, indptr], n_columns)
 
-    def blocks(self, arrays: Arrays, grid: BlockGrid, name: str) -> da.Array:
-        X = super().blocks(arrays, grid, name)
-        return _SparseRows(X.dask, X.name, X.chunks, meta=empty_csr(grid.n_columns, self.dtype))
+    def wrap(self, X: da.Array) -> da.Array:
+        return _SparseRows(X.dask, X.name, X.chunks, meta=empty_csr(X.shape[1], self.dtype))
 
     def block_nbytes(self, grid: BlockGrid) -> tuple[int, ...]:
         pairs = zip(self.values, grid.row_chunks, strict=True)
@@ -334,11 +329,8 @@ class CategoricalFeatures(FeatureFormat):
         numbers = parts[1] if self.n_numbers else np.empty((len(codes), 0), dtype=self.dtype)
         return CategoricalBlock(numbers, codes, self.sizes)
 
-    def read_sample(self, arrays: Arrays, n_columns: int) -> Csr:
-        return super().read_sample(arrays, n_columns).to_csr()
-
-    def blocks(self, arrays: Arrays, grid: BlockGrid, name: str) -> da.Array:
-        return CodedArray.wrap(super().blocks(arrays, grid, name), self.sizes)
+    def wrap(self, X: da.Array) -> da.Array:
+        return CodedArray.wrap(X, self.sizes)
 
     def block_nbytes(self, grid: BlockGrid) -> tuple[int, ...]:
         row_bytes = coded_row_nbytes(self.dtype, self.n_numbers, len(self.sizes))
@@ -376,11 +368,11 @@ class CategoricalColumns(CategoricalFeatures):
             for spec in super().array_specs(grid)
         )
 
-    def _locate(self, block_id: BlockId) -> tuple[str, BlockId]:
-        """Return the array that holds a block, and the index of its chunk."""
+    def list_chunks(self, block_id: BlockId) -> list[tuple[str, BlockId]]:
         i, j = block_id
         first_of_codes = len(self._number_widths)
-        return ("X/numbers", (i, j)) if j < first_of_codes else ("X/codes", (i, j - first_of_codes))
+        is_of_numbers = j < first_of_codes
+        return [("X/numbers", (i, j)) if is_of_numbers else ("X/codes", (i, j - first_of_codes))]
 
     def write(
         self,
@@ -390,13 +382,13 @@ class CategoricalColumns(CategoricalFeatures):
         block: Any,
         rows: slice | NDArray[np.int64] = slice(0),
     ) -> Any:
-        name, index = self._locate(block_id)
+        ((name, index),) = self.list_chunks(block_id)
         values = block if name == "X/numbers" else block.codes
         write_chunk(arrays[name], index, values.astype(arrays[name].dtype, copy=False))
         return block[rows]
 
     def read(self, arrays: Arrays, shape: tuple[int, int], block_id: BlockId) -> Any:
-        name, index = self._locate(block_id)
+        ((name, index),) = self.list_chunks(block_id)
         values = read_chunk(arrays[name], index)
         if name == "X/numbers":
             return values
@@ -425,7 +417,8 @@ class NoFeatures(FeatureFormat):
         return ()
 
     def grid(self, arrays: Arrays, n_rows: int, n_columns: int) -> BlockGrid:
-        return BlockGrid.without_columns(n_rows, arrays["y" if "y" in arrays else "ids"].chunks[0])
+        vector = next(array for name, array in arrays.items() if not name.startswith("sample/"))
+        return BlockGrid.without_columns(n_rows, vector.chunks[0])
 
     def array_specs(self, grid: BlockGrid) -> tuple[ArraySpec, ...]:
         return ()
@@ -435,11 +428,6 @@ class NoFeatures(FeatureFormat):
 
     def read_sample(self, arrays: Arrays, n_columns: int) -> NDArray[Any]:
         return np.empty((arrays["sample/index"].shape[0], 0), self.dtype)
-
-    def blocks(self, arrays: Arrays, grid: BlockGrid, name: str) -> da.Array:
-        chunks = grid.row_chunks, grid.column_chunks
-        array: da.Array = da.zeros((grid.n_rows, 0), chunks=chunks, dtype=self.dtype, name=name)
-        return array
 
 
 def features_of(manifest: dict[str, Any]) -> FeatureFormat:

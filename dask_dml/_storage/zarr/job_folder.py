@@ -3,9 +3,15 @@
 from __future__ import annotations
 
 import json
+import os
 import time
+import uuid
 from dataclasses import dataclass
+from pathlib import Path
+from socket import gethostname
 from typing import Any
+
+import psutil
 
 from dask_dml._storage.zarr.locations import StoreLocation
 from dask_dml._storage.zarr.store import read_file, read_manifest
@@ -19,6 +25,9 @@ STATE_FOLDER = "state"
 MODEL_FOLDER = "model"
 # A job is reported as lost if no driver has rewritten the status file for this long.
 _MAX_SILENCE_S = 15.0
+# Tolerance for comparing process start times, in seconds. Adjusting the system clock shifts the
+# reported start time of a process.
+_CLOCK_STEP_S = 600.0
 
 
 @dataclass(frozen=True)
@@ -91,3 +100,35 @@ def locate_model(location: StoreLocation) -> StoreLocation:
             f"{job.status!r}{error}. Wait for it, or submit it again to continue it"
         )
     return location.at(MODEL_FOLDER)
+
+
+def describe_this_process() -> dict[str, Any]:
+    """Describe this process, so that other processes can check whether it is still running."""
+    return {"machine": _this_machine(), "pid": os.getpid(), "began_s": time.time()}
+
+
+def _this_machine() -> str:
+    """Return an identifier that is shared by all processes that can see each other's PIDs."""
+    try:
+        boot = Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
+        return f"{boot}-{Path('/proc/self/ns/pid').stat().st_ino}"
+    except OSError:
+        return f"{gethostname()}-{uuid.getnode():x}"
+
+
+def is_running(writer: dict[str, Any]) -> bool:
+    """Whether the process described by ``writer`` may still be running.
+
+    ``writer`` is the dict that `describe_this_process` returned in that process. A process on
+    another machine cannot be checked, and counts as running.
+    """
+    if writer["machine"] != _this_machine():
+        return True
+    try:
+        process_start_s = psutil.Process(writer["pid"]).create_time()
+    except psutil.NoSuchProcess:
+        return False
+    except psutil.AccessDenied:
+        return True
+    # A process that started later has merely been given the same PID.
+    return process_start_s < float(writer["began_s"]) + _CLOCK_STEP_S

@@ -55,13 +55,18 @@ T = TypeVar("T")
 # Names of the metadata files of a group or an array, in Zarr formats 3 and 2.
 METADATA_FILE = "zarr.json"  # the only one that we write
 METADATA_FILES = (METADATA_FILE, ".zgroup", ".zarray", ".zmetadata")
-# Names of the subgroups that each hold one version of a store's arrays; see `atomic_write`.
+# Names of the subgroups that each hold the arrays of one write; see `atomic_write`.
 _VERSION = re.compile(r"version-[0-9a-f]{32}")
 
 
 def is_version(name: str) -> bool:
-    """Whether ``name`` is the name of a subgroup that holds one version of a store's arrays."""
+    """Whether ``name`` is the name of a subgroup that holds the arrays of one write."""
     return _VERSION.fullmatch(name) is not None
+
+
+def name_version(uid: str) -> str:
+    """Return the name of the subgroup of the write that has this ID."""
+    return f"version-{uid}"
 
 
 class RemoteStore(Store):
@@ -83,6 +88,11 @@ class RemoteStore(Store):
         path = root.strip("/")
         self._root = f"{path}/" if path else ""
 
+    @property
+    def path(self) -> str:
+        """The path of this group within the underlying store."""
+        return self._root.rstrip("/")
+
     def at(self, name: str) -> RemoteStore:
         """Return the child ``name`` of this group as a separate store."""
         return RemoteStore(self.whole, self.access, self._root + name)
@@ -94,7 +104,7 @@ class RemoteStore(Store):
         if isinstance(self.whole, FsspecStore):
             for path in reversed(PurePosixPath(self.whole.path).parents):
                 if path.name:  # This skips the root of the filesystem.
-                    url = without_secrets(_filesystem(self.whole).unstrip_protocol(str(path)))
+                    url = without_secrets(get_filesystem(self.whole).unstrip_protocol(str(path)))
                     parent = copy(self.whole)
                     parent.path = str(path)
                     parents.append((url, StorePath(parent)))
@@ -180,7 +190,7 @@ class RemoteStore(Store):
     def _clear_listing_cache(self) -> None:
         """Clear fsspec's listing cache, since other processes may have written to the store."""
         if isinstance(self.whole, FsspecStore):
-            _filesystem(self.whole).invalidate_cache()
+            get_filesystem(self.whole).invalidate_cache()
 
 
 class FolderStore(LocalStore):
@@ -197,7 +207,7 @@ class FolderStore(LocalStore):
         return await super().set(key, value)  # The last attempt raises any error.
 
 
-def _filesystem(store: FsspecStore) -> AbstractFileSystem:
+def get_filesystem(store: FsspecStore) -> AbstractFileSystem:
     """Return a store's filesystem without the async wrapper that zarr adds to synchronous ones."""
     return getattr(store.fs, "sync_fs", store.fs)
 
@@ -280,7 +290,7 @@ def _locate_zarr_store(store: Store, inner_path: str) -> StoreLocation:
         return _locate_folder(store.root / inner_path)
     url = str(store)
     if isinstance(store, FsspecStore):
-        filesystem = _filesystem(store)
+        filesystem = get_filesystem(store)
         if isinstance(filesystem, LocalFileSystem):
             return _locate_folder(Path(store.path, inner_path))
         url = _normalize(str(filesystem.unstrip_protocol(store.path)))

@@ -23,6 +23,7 @@ from typing import Any
 from zarr.buffer import default_buffer_prototype
 
 from dask_dml._compat.zarr import sync
+from dask_dml._storage.zarr.dimensions import name_dimensions
 from dask_dml._storage.zarr.locations import (
     METADATA_FILE,
     METADATA_FILES,
@@ -46,6 +47,8 @@ _CHECKPOINT_ARRAYS = re.compile(rb'"arrays":\s*\{\s*"record":\s*\d+\s*\}')
 _OWN_KEY = re.compile(r"(.+/)?zarr\.json|.+/c(/\d+)*|.+\.[0-9a-f]{32}\.partial")
 # Matches the files that file managers and NFS leave in folders.
 SYSTEM_FILE = re.compile(r"(.+/)?(\.DS_Store|\._[^/]+|\.nfs\w+|Thumbs\.db|desktop\.ini)")
+# Matches the files of a manifest that is being committed; see `replace_file`.
+_COMMIT_FILE = re.compile(r"(.+/)?\.zarr\.json\.(lock|[0-9a-f]{32}\.partial)/.+")
 _DATASET_NAMES = frozenset({"X", "y", "sample_weight", "ids", "sample", "columns"})
 CHECKPOINT_NAMES = frozenset({"record"})
 
@@ -176,6 +179,17 @@ def list_unrelated_names(location: StoreLocation) -> set[str]:
     return {_get_top_name(key) for key in keys} - _collect_store_names(keys)
 
 
+def list_root_arrays(location: StoreLocation) -> list[str]:
+    """List the arrays, groups and links in a store's root, but not its versions or notes."""
+    stored = _collect_store_names(list(_iter_content(location)))
+
+    def is_link(name: str) -> bool:
+        return location.folder is not None and (location.folder / name).is_symlink()
+
+    names = [name for name in list_names(location) if name in stored or is_link(name)]
+    return [name for name in names if name != METADATA_FILE and not is_version(name)]
+
+
 def _is_manifest(name: str, value: object) -> bool:
     """Whether a Zarr attribute is our manifest, by its name or, if that is damaged, its entries."""
     if not isinstance(value, dict):
@@ -243,7 +257,7 @@ def _is_foreign_node(key: str, metadata: dict[str, Any], manifest: bytes) -> boo
         return bool(metadata.get("attributes"))  # Our subgroups have none.
     if node_type != "array" or _is_own_array(key, metadata):
         return False
-    if metadata.get("dimension_names"):  # We never name dimensions, whereas xarray does.
+    if _has_foreign_dimensions(key, metadata):
         return True
     # An array that the manifest lists with a checksum is ours, though its metadata is damaged.
     quoted_path = json.dumps(_get_node_path(key)).encode()
@@ -258,7 +272,7 @@ def _get_node_path(key: str) -> str:
 
 def _is_own_array(key: str, metadata: dict[str, Any]) -> bool:
     """Whether an array looks like ours. Other libraries do not add checksums by default."""
-    if metadata.get("attributes") or metadata.get("dimension_names"):
+    if metadata.get("attributes") or _has_foreign_dimensions(key, metadata):
         return False
     match metadata.get("codecs"):
         case [{"name": "bytes" | "vlen-utf8"}, {"name": "crc32c"}]:
@@ -268,6 +282,14 @@ def _is_own_array(key: str, metadata: dict[str, Any]) -> bool:
             return _get_top_name(_without_version(key)) in _DATASET_NAMES
         case _:
             return False
+
+
+def _has_foreign_dimensions(key: str, metadata: dict[str, Any]) -> bool:
+    """Whether an array's dimensions have names, as those of xarray do, that are not ours."""
+    names = metadata.get("dimension_names")
+    if not isinstance(names, list):
+        return False
+    return names != name_dimensions(_get_node_path(key), len(names))
 
 
 def _is_zipped_store(url: str) -> bool:
@@ -283,7 +305,8 @@ def _is_zipped_store(url: str) -> bool:
 
 
 def _iter_content(location: StoreLocation) -> Iterator[str]:
-    return (key for key in iter_keys(location) if not SYSTEM_FILE.fullmatch(key))
+    keys = iter_keys(location)
+    return (key for key in keys if not (SYSTEM_FILE.fullmatch(key) or _COMMIT_FILE.fullmatch(key)))
 
 
 def _collect_store_names(keys: Collection[str]) -> set[str]:

@@ -10,16 +10,17 @@ on another worker, writes identical bytes. Values are copied as they are stored.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
 from itertools import product
 from typing import Any, NamedTuple
 
-import dask.array as da
 import numpy as np
 from dask.delayed import delayed
+from numpy.typing import NDArray
 from tqdm import tqdm
 
 from dask_dml._faults.scope import using_cluster
@@ -33,6 +34,7 @@ from dask_dml._partitions.collections.chunking import (
     chunk_region,
     region_shape,
 )
+from dask_dml._partitions.collections.coded_array import slice_columns
 from dask_dml._partitions.collections.compute import (
     Worker,
     compute_in_order,
@@ -41,23 +43,24 @@ from dask_dml._partitions.collections.compute import (
     is_cluster,
 )
 from dask_dml._partitions.collections.indexing import cut_rows
-from dask_dml._storage.zarr.atomic_write import explaining_write_errors, staged_write
+from dask_dml._storage.zarr.atomic_write import Destination, explaining_write_errors, staged_write
 from dask_dml._storage.zarr.column_arrays import ColumnArrays
 from dask_dml._storage.zarr.feature_formats import FeatureFormat, SparseFeatures
 from dask_dml._storage.zarr.locations import StoreLocation, is_process_local
 from dask_dml._storage.zarr.store import (
     COLUMNS_GROUP,
     MANAGED_KEYS,
+    Group,
     ZarrArray,
     check_all_chunks_arrived,
     mark_complete,
-    read_arrays,
     read_chunk,
     write_arrays,
     write_chunk,
     written_chunks,
 )
-from dask_dml._utils.batches import batch_slices, iter_batches
+from dask_dml._storage.zarr.stored_rows import ReadChunk, StoredRows
+from dask_dml._utils.batches import batch_slices, chunk_edges, consecutive_slices, iter_batches
 from dask_dml._utils.config import DELAY_S, shows_progress_bars
 from dask_dml._utils.objects import without_keys
 from dask_dml._utils.worker_memory import MemoryBudget
@@ -95,17 +98,9 @@ class DatasetArrays:
     grid: BlockGrid
     arrays: dict[str, ZarrArray]
 
-    @property
-    def chunk_bytes(self) -> int:
-        """In-memory size of the largest block of features, or of ids if there are no features."""
-        if self.grid.n_columns == 0:
-            return _ID_BYTES * max(self.grid.row_chunks)
-        return round(max(self.features.column_block_nbytes(self.grid)))
-
 
 def repartition(
-    source: DatasetArrays,
-    manifest: dict[str, Any],
+    source: StoredRows,
     location: StoreLocation,
     layout: Layout,
     features: FeatureFormat,
@@ -113,20 +108,20 @@ def repartition(
     overwrite: bool,
     memory_bytes: int | None,
     callbacks: Sequence[ProgressCallback],
-    columns: Mapping[str, da.Array],
 ) -> None:
     """Copy a dataset to ``location``, with the blocks of ``grid``; see `Dataset.repartition`."""
-    stores = [location.store, *(array.store for array in source.arrays.values())]
+    stores = [location.store, *(array.store for array in source.parts[0].arrays.values())]
     has_store_in_memory = any(map(is_process_local, stores))
     resume_key = {
-        "source": manifest["uid"],
+        "source": source.uids[-1],
         "layout": layout,
         "block": [grid.row_chunks[0], *grid.column_chunks],
     }
-    vector_dtypes = {
+    # The last part has all columns that any part holds apart from its features.
+    vector_dtypes = source.vector_dtypes | {
         name: array.dtype
-        for name, array in source.arrays.items()
-        if not name.startswith(("X", "sample/"))
+        for name, array in source.parts[-1].arrays.items()
+        if name.startswith(COLUMNS_GROUP)
     }
     with nullcontext() if has_store_in_memory else using_cluster():
         if isinstance(features, SparseFeatures):
@@ -135,36 +130,46 @@ def repartition(
         target = DatasetArrays(features, grid, arrays={})
         workers = current_workers()
         is_local = has_store_in_memory or not is_cluster(workers)
-        chunk_bytes = max(source.chunk_bytes, target.chunk_bytes)
+        chunk_bytes = max(
+            _measure_chunks(source.schema.features, source.grid), _measure_chunks(features, grid)
+        )
         n_at_once, window_bytes = plan_budget(workers, is_local, memory_bytes, chunk_bytes)
         batch_size = n_at_once if is_local else _BATCH_PER_THREAD * n_at_once
 
-        next_step = "repeat the call to resume. The finished part is kept beside it"
-        with (
-            explaining_write_errors(location, next_step),
-            staged_write(location, overwrite, job=resume_key) as group,
-        ):
-            target.arrays.update(features.create(group, grid, vector_dtypes))
-            tasks = _plan_tasks(source, target, n_at_once, window_bytes)
-            _run(tasks, batch_size, is_local, callbacks)
-            _copy_columns(columns, target, is_local)
-            check_all_chunks_arrived(target.arrays, location)
-            sample = {
-                name: array for name, array in source.arrays.items() if name.startswith("sample/")
-            }
-            write_arrays(group, read_arrays(sample))
-            kept = without_keys(manifest, MANAGED_KEYS)
-            changed = {"layout": layout, "features": features.manifest()}
-            mark_complete(group, "dataset", source.arrays, kept | changed)
+        with explaining_write_errors(location, "repeat the call to resume"):
+            destination = Destination.resume(location, overwrite, resume_key)
+            destination.check_up_to_date(source.uids[-1:])
+            with staged_write(destination) as group:
+                target.arrays.update(features.create(group, grid, vector_dtypes))
+                tasks = _plan_tasks(source, target, n_at_once, window_bytes)
+                _run(tasks, batch_size, is_local, callbacks)
+                _copy_columns(source, target, is_local)
+                check_all_chunks_arrived(target.arrays, location)
+                sample = _copy_sample(source, target, group)
+                manifest = without_keys(source.schema.manifest, MANAGED_KEYS)
+                manifest |= {
+                    "layout": layout,
+                    "features": features.manifest(),
+                    "sample": manifest["sample"] | {"rows": len(sample["sample/index"])},
+                }
+                mark_complete(group, "dataset", [*target.arrays, *sample], manifest)
 
 
-def _plan_sparse_format(source: DatasetArrays, grid: BlockGrid) -> SparseFeatures:
+def _measure_chunks(features: FeatureFormat, grid: BlockGrid) -> int:
+    """Return the memory of the largest block of features, or of ids if there are no features."""
+    if grid.n_columns == 0:
+        return _ID_BYTES * max(grid.row_chunks)
+    return round(max(features.column_block_nbytes(grid)))
+
+
+def _plan_sparse_format(source: StoredRows, grid: BlockGrid) -> SparseFeatures:
     """Count the non-zeros in each row, and use the counts to plan sparse blocks for a new grid."""
     counts = []
-    for i, n_rows in enumerate(source.grid.row_chunks):
-        (padded_indptr,) = read_chunk(source.arrays["X/indptr"], (i, 0))
-        counts.append(np.diff(padded_indptr[: n_rows + 1]))
-    return SparseFeatures.of_rows(source.features.dtype, np.concatenate(counts), grid)
+    for part in source.parts:
+        for i, n_rows in enumerate(part.grid.row_chunks):
+            (padded_indptr,) = read_chunk(part.arrays["X/indptr"], (i, 0))
+            counts.append(np.diff(padded_indptr[: n_rows + 1]))
+    return SparseFeatures.of_rows(source.schema.features.dtype, np.concatenate(counts), grid)
 
 
 def plan_budget(
@@ -258,19 +263,25 @@ def _run(
 
 
 def _plan_tasks(
-    source: DatasetArrays, target: DatasetArrays, n_at_once: int, window_bytes: int
+    source: StoredRows, target: DatasetArrays, n_at_once: int, window_bytes: int
 ) -> list[CopyTask]:
     """Create the tasks that copy all arrays, each task filling one rectangle of target chunks."""
     features = target.features
     # Limit the data per task so that every thread gets work, even if memory allows larger tasks.
     window_bytes = min(window_bytes, sum(features.block_nbytes(target.grid)) // n_at_once)
+    # Sparse and appended rows cannot be copied as they are stored.
+    has_one_part = len(source.parts) == 1
+    plain_names = list(source.vector_dtypes) if has_one_part else []
     tasks = []
-    dense_names = [name for name in target.arrays if not name.startswith(COLUMNS_GROUP)]
-    if isinstance(features, SparseFeatures):
-        tasks += _plan_sparse_tasks(source, target, window_bytes)
-        dense_names = [name for name in dense_names if name not in features.names]
-    for name in dense_names:
-        tasks += _plan_array_tasks(source.arrays[name], target.arrays[name], window_bytes)
+    if has_one_part and not isinstance(features, SparseFeatures):
+        plain_names += features.names
+    elif features.names:
+        tasks += _plan_feature_tasks(source, target, window_bytes)
+    for name in plain_names:
+        tasks += _plan_array_tasks(source.parts[0].arrays[name], target.arrays[name], window_bytes)
+    for name in source.vector_dtypes:
+        if name not in plain_names:
+            tasks += _plan_vector_tasks(source, target, name, window_bytes)
     return tasks
 
 
@@ -292,39 +303,126 @@ def _plan_array_tasks(source: ZarrArray, target: ZarrArray, window_bytes: int) -
     ]
 
 
-def _plan_sparse_tasks(
-    source: DatasetArrays, target: DatasetArrays, window_bytes: int
-) -> list[CopyTask]:
-    """Create the tasks that copy the three CSR arrays together, like a 1-D array of rows."""
-    # Block i is the chunk (i, 0) of each CSR array, and is complete once all three exist.
-    written_by_array = [written_chunks(target.arrays[name]) for name in target.features.names]
-    complete_blocks = {(i,) for i, _ in set.intersection(*written_by_array)}
-    height = target.grid.row_chunks[0]
-    # The size per row is doubled, because concatenating the source blocks copies their rows.
-    row_bytes = ceil_divide(2 * max(target.features.block_nbytes(target.grid)), height)
-    windows = plan_windows(
-        shape=(target.grid.n_rows,),
-        source_chunks=source.grid.row_chunks[:1],
-        target_chunks=(height,),
-        itemsize=row_bytes,
-        window_bytes=window_bytes,
-    )
-    return [
-        CopyTask(
-            call=partial(_copy_sparse_rows, source, target, window),
-            nbytes=row_bytes * math.prod(region_shape(window)),
-            is_done=complete_blocks.issuperset(chunks_overlapping((height,), window)),
+@dataclass(frozen=True)
+class _RowCopy:
+    """How to copy one column of blocks, from chunks that may have any lengths.
+
+    - ``chunks``: a function that reads each chunk of the source.
+    - ``columns``: those to take of each chunk, or None for all.
+    - ``write``: a function of the number of a row chunk in the target, and its values.
+    - ``is_written``: whether an interrupted call has written the row chunk with that number.
+    """
+
+    chunks: Sequence[ReadChunk]
+    columns: slice | None
+    write: Callable[[int, Any], object]
+    is_written: Callable[[int], bool]
+    row_bytes: int
+
+    def plan(self, source: BlockGrid, target: BlockGrid, window_bytes: int) -> list[CopyTask]:
+        """Create a task for each window."""
+        height = target.row_chunks[0]
+        edges = chunk_edges(source.row_chunks)
+        # The size per row is doubled, because stacking the source chunks copies their rows.
+        itemsize = 2 * self.row_bytes
+        windows = plan_windows(
+            (target.n_rows,), (max(source.row_chunks),), (height,), itemsize, window_bytes
         )
-        for window in windows
-    ]
+        tasks = []
+        for ((start, stop),) in windows:
+            pieces = [
+                (self.chunks[i], slice(max(start - edges[i], 0), stop - edges[i]))
+                for i in range(bisect_right(edges, start) - 1, bisect_left(edges, stop))
+            ]
+            numbers = _chunk_range(start, stop, height)
+            copy = partial(_copy_rows, pieces, self.columns, self.write, numbers, height)
+            is_done = all(map(self.is_written, numbers))
+            tasks.append(CopyTask(copy, itemsize * (stop - start), is_done))
+        return tasks
 
 
-def _copy_columns(columns: Mapping[str, da.Array], target: DatasetArrays, is_local: bool) -> None:
-    """Write the dates and text at these paths anew, since each chunk has codes of its own."""
-    for path, column in columns.items():
-        write = delayed(ColumnArrays.open(target.arrays, path).write, pure=False)
+def _copy_rows(
+    pieces: Sequence[tuple[ReadChunk, slice]],
+    columns: slice | None,
+    write: Callable[[int, Any], object],
+    numbers: range,
+    height: int,
+) -> None:
+    """Stack some rows of each chunk, and write them as the row chunks with these ``numbers``."""
+    blocks = (read()[rows] for read, rows in pieces)
+    if columns is not None:  # A copy lets go of the other columns.
+        blocks = (stack_rows([slice_columns(block, columns)]) for block in blocks)
+    stacked = stack_rows(list(blocks))
+    for number, rows in zip(numbers, batch_slices(stacked.shape[0], height), strict=True):
+        write(number, stacked[rows])
+
+
+def _plan_feature_tasks(
+    source: StoredRows, target: DatasetArrays, window_bytes: int
+) -> list[CopyTask]:
+    """Create the tasks that copy the features, with all arrays of a block together."""
+    features = target.features
+    grid = target.grid
+    written = {name: written_chunks(target.arrays[name]) for name in features.names}
+    row_bytes = ceil_divide(_measure_chunks(features, grid), grid.row_chunks[0])
+    chunks = source.list_blocks()
+
+    def is_written(j: int, i: int) -> bool:
+        return all(index in written[name] for name, index in features.list_chunks((i, j)))
+
+    tasks = []
+    for j, columns in enumerate(consecutive_slices(grid.column_chunks)):
+        copy = _RowCopy(
+            chunks,
+            columns=columns if len(grid.column_chunks) > 1 else None,
+            write=partial(_write_block, target, j),
+            is_written=partial(is_written, j),
+            row_bytes=row_bytes,
+        )
+        tasks += copy.plan(source.grid, grid, window_bytes)
+    return tasks
+
+
+def _write_block(target: DatasetArrays, j: int, i: int, block: object) -> None:
+    target.features.write(target.arrays, target.grid, (i, j), block)
+
+
+def _plan_vector_tasks(
+    source: StoredRows, target: DatasetArrays, name: str, window_bytes: int
+) -> list[CopyTask]:
+    """Create the tasks that copy y, the weights or the ids."""
+    array = target.arrays[name]
+    written = written_chunks(array)
+    copy = _RowCopy(
+        source.list_vector_chunks(name),
+        columns=None,
+        write=partial(_write_values, array),
+        is_written=lambda i: (i,) in written,
+        row_bytes=_ID_BYTES if array.dtype.kind == "T" else array.dtype.itemsize,
+    )
+    return copy.plan(source.grid, target.grid, window_bytes)
+
+
+def _write_values(array: ZarrArray, i: int, values: NDArray[Any]) -> None:
+    write_chunk(array, (i,), values)
+
+
+def _copy_columns(source: StoredRows, target: DatasetArrays, is_local: bool) -> None:
+    """Write the dates and text anew, since each chunk has codes of its own."""
+    for name, column in source.read_table().arrays.items():
+        arrays = ColumnArrays.open(target.arrays, source.schema.table["paths"][name])
+        write = delayed(arrays.write, pure=False)
         chunks = cut_rows(column, target.grid.row_chunks).to_delayed()
         compute_in_order([write((i,), chunk) for i, chunk in enumerate(chunks)], is_local)
+
+
+def _copy_sample(source: StoredRows, target: DatasetArrays, group: Group) -> dict[str, Any]:
+    """Write the random sample, and return its values by their paths."""
+    sample = source.read_sample(["X", "y", "index", "sample_weight"])
+    sample |= target.features.stack_sample(target.arrays, [[sample.pop("X")]])
+    by_path = {f"sample/{name}": values for name, values in sample.items()}
+    write_arrays(group, by_path)
+    return by_path
 
 
 def _copy_window(source: ZarrArray, target: ZarrArray, window: Region) -> None:
@@ -339,21 +437,6 @@ def _copy_window(source: ZarrArray, target: ZarrArray, window: Region) -> None:
     for index in chunks_overlapping(target.chunks, window):
         region = chunk_region(target.shape, target.chunks, index)
         write_chunk(target, index, values[overlap(window, region)])
-
-
-def _copy_sparse_rows(source: DatasetArrays, target: DatasetArrays, window: Region) -> None:
-    """Copy the range of rows ``window`` of a sparse dataset, writing whole target blocks."""
-    shape = target.grid.n_rows, target.grid.n_columns
-    parts = []
-    # The regions have only a row axis, hence the 1-tuples. `overlap(a, b)` gives a slice of `a`.
-    for (i,) in chunks_overlapping(source.grid.row_chunks[:1], window):
-        block = source.features.read(source.arrays, shape, (i, 0))
-        (in_window,) = overlap((source.grid.row_bounds(i),), window)
-        parts.append(block[in_window])
-    rows = stack_rows(parts)
-    for (i,) in chunks_overlapping(target.grid.row_chunks[:1], window):
-        (in_block,) = overlap(window, (target.grid.row_bounds(i),))
-        target.features.write(target.arrays, target.grid, (i, 0), rows[in_block])
 
 
 def plan_windows(

@@ -3,7 +3,8 @@
 A store is a Zarr group. Its *manifest* is the root attribute ``dask_dml``, a dict that describes
 the contents. The manifest is written last, so that only complete stores can be opened. Its entry
 ``version`` names the subgroup that holds the arrays; without that entry, the arrays are in the
-root group. See `atomic_write` for how stores are written.
+root group. Its entry ``appended`` lists subgroups with further rows, each of which has a manifest
+of its own. See `atomic_write` for how stores are written.
 
 Everything we read is covered by a checksum. The manifest holds its own checksum and those of the
 array metadata. Every chunk ends with a checksum, and is written even if it is all zeros.
@@ -20,7 +21,7 @@ import mmap
 import os
 import re
 import sys
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from itertools import islice, starmap
 from pathlib import Path
 from shutil import rmtree
@@ -39,6 +40,7 @@ from zarr.storage import LocalStore, MemoryStore, StorePath
 
 from dask_dml._compat.zarr import sync
 from dask_dml._partitions.collections.chunking import MAX_CHUNK_BYTES, chunk_region, region_shape
+from dask_dml._storage.zarr.dimensions import name_dimensions
 from dask_dml._storage.zarr.locations import (
     METADATA_FILE,
     METADATA_FILES,
@@ -46,6 +48,7 @@ from dask_dml._storage.zarr.locations import (
     collect_listing,
     is_version,
     list_names,
+    name_version,
 )
 from dask_dml._storage.zarr.overwrite import is_our_store, iter_array_paths
 from dask_dml._storage.zarr.owned_store import OwnedStore
@@ -70,11 +73,14 @@ FORMAT = 2
 # So does one whose codes are split into blocks of columns, which they would misread.
 COLUMNS_GROUP = "columns"
 _FORMAT_WITH_COLUMNS = 3
+# Older versions would overlook appended rows, and fail on the dtype of a column's categories.
+_FORMAT_WITH_APPENDS = 4
 _KEY = "dask_dml"
+_WRITER = f"dask_dml {__version__}"
 # Entries of a store's metadata that are set automatically, by `mark_complete` and `staged_write`.
 MANAGED_KEYS = (
     "format", "kind", "state", "uid", "written_by", "writer", "job", "version", "arrays",
-    "checksum",
+    "appended", "checksum",
 )  # fmt: skip
 # Matches the codec pipelines that an array may use, written as space-separated codec names.
 _CODECS = re.compile("(bytes|vlen-utf8) (blosc )?crc32c")
@@ -104,7 +110,8 @@ def read_store(
     while True:
         manifest = _open_manifest(location, kind)
         try:
-            return read(_open_arrays(location, manifest), manifest)
+            (arrays,) = _open_arrays(location, [manifest])
+            return read(arrays, manifest)
         except StoreError:
             was_overwritten = read_manifest(location).get("uid") != manifest.get("uid")
             if not was_overwritten:
@@ -134,12 +141,53 @@ def _open_manifest(location: StoreLocation, kind: str) -> dict[str, Any]:
     return manifest
 
 
-def _open_arrays(location: StoreLocation, manifest: dict[str, Any]) -> dict[str, ZarrArray]:
-    """Open and validate all arrays that a manifest lists, without reading any of their data."""
-    version = manifest.get("version")
-    checksums = dict(manifest["arrays"].items())
+def open_appended(
+    location: StoreLocation, manifest: dict[str, Any]
+) -> list[tuple[dict[str, ZarrArray], dict[str, Any]]]:
+    """Open the arrays and the manifest of each subgroup that was appended to a dataset."""
+    names = manifest.get("appended", [])
+    if not all(map(is_version, names)) or len(set(names)) < len(names):
+        raise StoreFormatError(f"{location.url} is damaged: it lists appended rows wrongly")
 
-    def open_array(name: str) -> ZarrArray:
+    def open_manifest(name: str) -> dict[str, Any]:
+        damaged = f"{location.url} is damaged: the appended rows in {name}"
+        try:
+            own = _parse_manifest(
+                read_file(location.store, f"{name}/{METADATA_FILE}"), location.url
+            )
+        except FileNotFoundError as error:
+            raise StoreFormatError(f"{damaged} are missing. Restore them from a copy") from error
+        if own.get("state") != "complete" or name_version(own["uid"]) != name:
+            raise StoreFormatError(f"{damaged} are not those that were written")
+        return own | {"version": name}
+
+    manifests = map_requests(open_manifest, names)
+    return list(zip(_open_arrays(location, manifests), manifests, strict=True))
+
+
+def list_versions(manifest: dict[str, Any]) -> list[str]:
+    """Return the subgroups that hold a store's arrays."""
+    first = [manifest["version"]] if "version" in manifest else []
+    return [*first, *manifest.get("appended", [])]
+
+
+def with_appended(manifest: dict[str, Any], name: str) -> dict[str, Any]:
+    """Return a dataset's manifest with one more subgroup of rows."""
+    return manifest | {
+        "format": _FORMAT_WITH_APPENDS,
+        "written_by": _WRITER,
+        "appended": [*manifest.get("appended", []), name],
+    }
+
+
+def _open_arrays(
+    location: StoreLocation, manifests: Sequence[dict[str, Any]]
+) -> list[dict[str, ZarrArray]]:
+    """Open and validate all arrays that each manifest lists, without reading any of their data."""
+
+    def open_array(entry: tuple[dict[str, Any], str]) -> ZarrArray:
+        manifest, name = entry
+        version = manifest.get("version")
         is_inside = {"", ".", ".."}.isdisjoint(name.split("/")) and "\\" not in name
         is_safe = is_inside and (version is None or is_version(version))
         if not is_safe:
@@ -150,7 +198,7 @@ def _open_arrays(location: StoreLocation, manifest: dict[str, Any]) -> dict[str,
             content, actual_checksum = _read_metadata(location.store, path)
         except FileNotFoundError as error:
             raise StoreFormatError(f"{damaged} is missing") from error
-        if actual_checksum != checksums[name]:
+        if actual_checksum != manifest["arrays"][name]:
             raise StoreFormatError(f"{damaged} has other metadata than when it was written")
         metadata = json.loads(bytes(content))
         _check_array_format(metadata, name, location.url)
@@ -160,7 +208,9 @@ def _open_arrays(location: StoreLocation, manifest: dict[str, Any]) -> dict[str,
             raise StoreFormatError(f"{damaged} has {n_chunks:,} chunks")
         return array
 
-    return dict(zip(checksums, map_requests(open_array, checksums), strict=True))
+    entries = [(manifest, name) for manifest in manifests for name, _ in manifest["arrays"].items()]
+    opened = iter(map_requests(open_array, entries))
+    return [{name: next(opened) for name in manifest["arrays"]} for manifest in manifests]
 
 
 def _check_array_format(metadata: dict[str, Any], name: str, url: str) -> None:
@@ -247,10 +297,10 @@ def _parse_manifest(content: memoryview, url: str) -> dict[str, Any]:
         return {}
     is_intact = manifest.get("checksum") == _checksum(manifest)
     is_format_credible = is_intact or "checksum" not in manifest  # Other formats may have none.
-    if is_format_credible and manifest.get("format") not in (FORMAT, _FORMAT_WITH_COLUMNS):
+    if is_format_credible and manifest.get("format") not in range(FORMAT, _FORMAT_WITH_APPENDS + 1):
         raise StoreVersionError(
-            f"{url} has format {manifest.get('format')}, and this dask_dml reads {FORMAT} and "
-            f"{_FORMAT_WITH_COLUMNS}: open it with the version that wrote it, "
+            f"{url} has format {manifest.get('format')}, and this dask_dml reads {FORMAT} to "
+            f"{_FORMAT_WITH_APPENDS}: open it with the version that wrote it, "
             f"{manifest.get('written_by')}, or write it again"
         )
     if not is_intact:
@@ -262,14 +312,19 @@ def _parse_manifest(content: memoryview, url: str) -> dict[str, Any]:
 
 
 def write_manifest(store: Store, manifest: dict[str, Any]) -> None:
-    """Atomically replace the metadata of a store's root group."""
+    """Replace the manifest of a staging copy, which has only one writer."""
+    content = default_buffer_prototype().buffer.from_bytes(encode_manifest(manifest))
+    sync(store.set(METADATA_FILE, content))
+
+
+def encode_manifest(manifest: dict[str, Any]) -> bytes:
+    """Return the metadata of a root group that has this manifest."""
     # The reader computes the checksum after parsing the JSON, which turns tuples into lists and
     # keys into strings. We apply the same conversion first, so that both checksums agree.
     plain = json.loads(json.dumps(manifest))
     attributes = {_KEY: plain | {"checksum": _checksum(plain)}}
     metadata = {"attributes": attributes, "zarr_format": 3, "node_type": "group"}
-    content = default_buffer_prototype().buffer.from_bytes(json.dumps(metadata, indent=2).encode())
-    sync(store.set(METADATA_FILE, content))
+    return json.dumps(metadata, indent=2).encode()
 
 
 def _checksum(manifest: dict[str, Any]) -> int:
@@ -287,16 +342,24 @@ def mark_complete(
     """
     existing: Any = group.attrs.asdict()[_KEY]
     checksums = map_requests(lambda name: _read_metadata(group.store, name)[1], names)
-    has_columns = any(name.startswith(f"{COLUMNS_GROUP}/") for name in names)
-    has_split_codes = kind == "dataset" and "width" in manifest.get("features", {})
     complete = {
-        "format": _FORMAT_WITH_COLUMNS if has_columns or has_split_codes else FORMAT,
+        "format": _choose_format(names, manifest) if kind == "dataset" else FORMAT,
         "kind": kind,
         "state": "complete",
-        "written_by": f"dask_dml {__version__}",
+        "written_by": _WRITER,
         "arrays": dict(zip(names, checksums, strict=True)),
     }
     write_manifest(group.store, existing | complete | manifest)
+
+
+def _choose_format(names: Collection[str], manifest: dict[str, Any]) -> int:
+    """Return the oldest format whose readers get a dataset with these arrays right."""
+    dtypes = manifest.get("table", {}).get("dtypes", {}).values()
+    if any(isinstance(dtype, dict) and "dtype" in dtype for dtype in dtypes):
+        return _FORMAT_WITH_APPENDS
+    has_columns = any(name.startswith(f"{COLUMNS_GROUP}/") for name in names)
+    has_split_codes = "width" in manifest.get("features", {})
+    return _FORMAT_WITH_COLUMNS if has_columns or has_split_codes else FORMAT
 
 
 def _read_metadata(store: Store, name: str) -> tuple[memoryview, int]:
@@ -469,12 +532,15 @@ class ArraySpec(NamedTuple):
 
 
 def create_arrays(
-    group: Group, specs: Mapping[str, ArraySpec], compress: bool = True
+    group: Group, specs: Mapping[str, ArraySpec], is_dataset: bool = True
 ) -> dict[str, ZarrArray]:
-    """Create arrays in a store's root group. The chunks of an interrupted call are kept."""
+    """Create arrays in a store's root group. The chunks of an interrupted call are kept.
+
+    Those of models are uncompressed, so that other languages can read them without Blosc.
+    """
     # Zarr makes a dozen requests for each new array, so we let it write the metadata to memory.
     files: dict[str, Buffer] = {}
-    compressors = [BloscCodec(cname="lz4", shuffle="shuffle")] if compress else []
+    compressors = [BloscCodec(cname="lz4", shuffle="shuffle")] if is_dataset else []
     arrays: dict[str, ZarrArray] = {}
     for name, spec in specs.items():
         draft = zarr.create_array(
@@ -485,6 +551,7 @@ def create_arrays(
             chunks=spec.chunks,
             filters=None,
             compressors=[*compressors, Crc32cCodec()],
+            dimension_names=name_dimensions(name, len(spec.shape)) if is_dataset else None,
             zarr_format=3,
         )
         array = zarr.Array.from_dict(group.store_path / name, draft.metadata.to_dict())
@@ -494,10 +561,10 @@ def create_arrays(
     return arrays
 
 
-def write_arrays(group: Group, values: Mapping[str, NDArray[Any]], compress: bool = True) -> None:
+def write_arrays(group: Group, values: Mapping[str, NDArray[Any]], is_dataset: bool = True) -> None:
     """Create arrays, and write all of their values."""
     specs = {name: _specify_whole(array) for name, array in values.items()}
-    arrays = create_arrays(group, specs, compress)
+    arrays = create_arrays(group, specs, is_dataset)
     map_requests(lambda name: arrays[name].set_basic_selection(..., values[name]), arrays)
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from os import PathLike
@@ -13,6 +13,7 @@ import dask.array as da
 import numpy as np
 from dask.base import is_dask_collection
 from dask.delayed import delayed
+from dask.highlevelgraph import HighLevelGraph
 from numpy.typing import ArrayLike, NDArray
 from scipy.sparse import issparse
 
@@ -26,7 +27,7 @@ from dask_dml._numerics.matrix.operations import (
     row_counts,
 )
 from dask_dml._numerics.matrix.sampling import draw_sample
-from dask_dml._partitions.collections.chunking import BlockGrid, Layout, make_grid
+from dask_dml._partitions.collections.chunking import BlockGrid, Layout, ceil_divide, make_grid
 from dask_dml._partitions.collections.coded_array import CodedArray
 from dask_dml._partitions.collections.compute import compute_in_order, compute_tasks, to_parts
 from dask_dml._partitions.collections.conversion import is_frame, lazy_arrays, unwrap_array
@@ -55,9 +56,16 @@ from dask_dml._partitions.values.dtypes import (
     object_block,
 )
 from dask_dml._partitions.values.names import default_names
+from dask_dml._storage.zarr.appending import (
+    Output,
+    check_same_arrays,
+    check_same_names,
+    open_output,
+    rewriting_error,
+)
 from dask_dml._storage.zarr.atomic_write import staged_write
 from dask_dml._storage.zarr.column_arrays import ColumnArrays
-from dask_dml._storage.zarr.dataset import MAX_STORED_CLASSES, Dataset, open_single_dataset
+from dask_dml._storage.zarr.dataset import Dataset, open_single_dataset
 from dask_dml._storage.zarr.feature_formats import (
     CategoricalFeatures,
     FeatureFormat,
@@ -66,8 +74,8 @@ from dask_dml._storage.zarr.feature_formats import (
     sparse_nbytes,
     working_type,
 )
-from dask_dml._storage.zarr.locations import StoreLocation, is_process_local, resolve_location
-from dask_dml._storage.zarr.overwrite import check_free
+from dask_dml._storage.zarr.locations import StoreLocation, is_process_local
+from dask_dml._storage.zarr.parts import MAX_STORED_CLASSES, VECTORS
 from dask_dml._storage.zarr.store import (
     Group,
     ZarrArray,
@@ -78,6 +86,7 @@ from dask_dml._storage.zarr.store import (
 )
 from dask_dml._utils.batches import chunk_edges
 from dask_dml._utils.block_progress import follow_blocks
+from dask_dml._utils.objects import index_by_value
 from dask_dml.errors import DataError, IncompatibleError
 
 # Each dataset stores a random sample of its rows, by default of at most this many bytes. It is kept
@@ -93,7 +102,7 @@ MAX_LABELS = 10_000
 def write_dataset(
     store: Any,
     X: Any,
-    y: Any,
+    y: Any = None,
     layout: Layout = "horizontal",
     chunks: Any = "auto",
     feature_names: Sequence[str] | None = None,
@@ -101,6 +110,7 @@ def write_dataset(
     ids: Any = None,
     overwrite: bool = False,
     *,
+    append: bool = False,
     target: str | None = None,
     sample_rows: int | Literal["auto"] = "auto",
     seed: int = 0,
@@ -124,10 +134,10 @@ def write_dataset(
         Samples of several dimensions, such as images of shape (n, c, h, w), are stored flat, with
         their shape in ``Dataset.sample_shape``. Networks, `Minimizer` and custom models get them
         in that shape. For all other estimators, each value of a sample is a column.
-    y : array-like, dask array, Series or None
+    y : array-like, dask array or Series, optional
         Target of shape (n,). Strings and booleans are stored as indices into the sorted labels.
-        In federated learning, pass None if another party holds the target for these rows. The two
-        parties' stores are then joined on `ids`.
+        In federated learning, leave it out if another party holds the target for these rows. The
+        two parties' stores are then joined on `ids`.
     layout : {"horizontal", "vertical", "hybrid"}
         Whether to partition the data by rows, by columns, or both.
     chunks : "auto", (int, int), dict or int
@@ -138,12 +148,15 @@ def write_dataset(
     sample_weight : array-like, dask array or Series, optional
         Finite, non-negative weights of shape (n,).
     ids : array-like, dask array or Series, optional
-        Integers or strings of shape (n,) that identify the rows. Required if y is None or X has
-        no columns.
+        Integers or strings of shape (n,) that identify the rows. Required if X has no columns.
     overwrite : bool
         Whether to replace an existing dataset. The old one is kept until the new one is
         complete, so X and y may be read from it. Only a dataset that dask_dml wrote is ever
         replaced.
+    append : bool
+        Whether to add the rows to an existing dataset with a horizontal layout. Only they are
+        written. They need its columns, and y, weights and ids if it has these. Numbers of another
+        dtype widen that of the dataset. Datasets that are open keep their rows.
     target : str, optional
         The name of y. Defaults to the name of the Series.
     sample_rows : int or "auto"
@@ -165,12 +178,13 @@ def write_dataset(
         If the shapes or values cannot be stored. The message names the argument.
     StoreExistsError
         If ``store`` exists and ``overwrite`` is False, if it holds anything but a dataset that
-        dask_dml wrote, or if it is inside another store.
+        dask_dml wrote, if it is inside another store, or if another writer has changed it since
+        this call began. The store then has none of these rows.
     StoreError
         If the store denies access or times out.
     IncompatibleError
-        If ``chunks`` does not match the ``layout``, if the layout would split sparse rows, or if
-        ``storage_options`` is given and ``store`` is not a URL.
+        If ``chunks`` does not match the ``layout``, if the layout would split sparse rows, if
+        ``storage_options`` is given and ``store`` is not a URL, or if it cannot be appended to.
 
     Notes
     -----
@@ -188,15 +202,48 @@ def write_dataset(
     ...     dataset.X.chunks, list(dataset.feature_names)
     (((3, 3), (2,)), ['x0', 'x1'])
     """
-    location = resolve_location(store, storage_options)
-    check_free(location, overwrite, "dataset")
+    output = open_output(store, storage_options, overwrite=overwrite, append=append, layout=layout)
+    return write_features(
+        output,
+        X,
+        y,
+        layout=layout,
+        chunks=chunks,
+        feature_names=feature_names,
+        sample_weight=sample_weight,
+        ids=ids,
+        target=target,
+        sample_rows=sample_rows,
+        seed=seed,
+    )
+
+
+def write_features(
+    output: Output,
+    X: Any,
+    y: Any,
+    *,
+    layout: Layout,
+    chunks: object,
+    feature_names: Sequence[str] | None = None,
+    sample_weight: object = None,
+    ids: object = None,
+    target: str | None = None,
+    sample_rows: int | Literal["auto"] = "auto",
+    seed: int = 0,
+) -> Dataset:
+    """Do the work of `write_dataset`."""
     _refuse_non_arrays(X)
-    if y is None and (ids is None or target is not None):
-        given = "ids are missing" if ids is None else f"target={target!r} names it"
-        raise DataError(
-            f"y is None and {given}: a store without y holds one party's columns, which are joined "
-            "by ids to those of the party with the target. Pass ids=..., or y"
+    if y is None and target is not None:
+        raise DataError(f"y is None and target={target!r} names it: pass y, or leave out target")
+    earlier = output.earlier
+    if earlier is not None and earlier._table.dtypes:
+        raise IncompatibleError(
+            f"{earlier.url} holds a table from ingest, and write_dataset appends only to arrays: "
+            "append the new rows as a table, with ingest(table, store, append=True)"
         )
+    if earlier is not None and earlier._raw_columns.encoded:
+        raise rewriting_error(earlier, "has categories, which arrays lack")
 
     check_same_rows(X, y, sample_weight, ids)
     if feature_names is None:
@@ -215,17 +262,46 @@ def write_dataset(
     rows = replace(rows, sample_shape=sample_shape)
     if target is not None:
         rows = replace(rows, target_name=target)
+    if earlier is not None:
+        rows = _match_columns(rows, earlier)
     stored_target = None if y is None else describe_target(rows.columns["y"], rows.is_local)
     return write_rows(
         rows,
         stored_target,
-        location,
+        output,
         layout=layout,
         chunks=chunks,
-        overwrite=overwrite,
         sample_rows=sample_rows,
         seed=seed,
     )
+
+
+def _match_columns(rows: InputRows, earlier: Dataset) -> InputRows:
+    """Give appended rows the names and the order of a store's columns, or raise DataError."""
+    X = rows.X
+    n_columns = X.shape[1]
+    is_unnamed = rows.names == default_names(n_columns)
+    if is_unnamed and n_columns != earlier.n_columns:
+        raise DataError(
+            f"X has {n_columns:,} columns, and {earlier.url} has {earlier.n_columns:,}: append "
+            "rows with the same columns"
+        )
+    if not is_unnamed and rows.names != earlier.feature_names:
+        check_same_names(earlier, earlier.feature_names, rows.names)
+        positions = index_by_value(rows.names)
+        order = [positions[name] for name in earlier.feature_names]
+        X = X.rechunk({1: -1}).map_blocks(_take_columns, order, meta=X._meta)
+    if earlier.target is not None and rows.target_name not in (None, earlier.target):
+        raise DataError(
+            f"y is named {rows.target_name!r}, and the target of {earlier.url} is "
+            f"{earlier.target!r}: pass that column, or rename this one"
+        )
+    return replace(rows, X=X, names=earlier.feature_names, target_name=earlier.target)
+
+
+def _take_columns(block: Any, order: list[int]) -> object:
+    taken = block[:, order]
+    return as_csr(taken) if issparse(taken) else taken
 
 
 def _refuse_non_arrays(X: object) -> None:
@@ -270,6 +346,7 @@ class InputRows:
     - ``sample_shape``: the shape that a row of X had, if it was flattened.
     - ``raw_columns``: how `ingest` has made the features.
     - ``table``: the manifest's entry from which a `RawTable` is made.
+    - ``dropped``: the columns that `ingest` was told to leave out, as appends will do too.
     """
 
     X: da.Array
@@ -280,6 +357,7 @@ class InputRows:
     sample_shape: tuple[int, ...] | None = None
     raw_columns: RawColumns = field(default_factory=lambda: RawColumns([]))
     table: dict[str, Any] = field(default_factory=dict)
+    dropped: Sequence[str] = ()
 
 
 def read_rows(
@@ -563,11 +641,10 @@ class _WrittenChunk(NamedTuple):
 def write_rows(
     rows: InputRows,
     target: StoredTarget | None,
-    location: StoreLocation,
+    output: Output,
     *,
     layout: Layout,
     chunks: object,
-    overwrite: bool,
     sample_rows: int | Literal["auto"] = "auto",
     seed: int = 0,
 ) -> Dataset:
@@ -576,13 +653,24 @@ def write_rows(
     The workers of the current cluster compute and write the blocks, unless ``rows.is_local`` is
     set. See `write_dataset` for the other arguments.
     """
-    feature_format, grid, value_nbytes = _plan_features(rows, chunks, layout)
-    n_sampled = _sample_size(sample_rows, grid.n_rows, grid.n_columns, value_nbytes)
-    lazy_chunks = _cut_rows(rows, feature_format, grid)
+    destination, earlier = output
+    location = destination.location
     dtypes = _choose_column_dtypes(rows, target)
-    with staged_write(location, overwrite) as zarr_group:
+    n_earlier = 0
+    if earlier is None:
+        destination.check_up_to_date(_iter_task_names(rows))
+    else:
+        _check_appendable(rows, target, earlier)
+        n_earlier = earlier.n_rows
+        first_chunks = earlier._rows.parts[0].grid.row_chunks
+        if isinstance(chunks, str) and chunks == "auto" and len(first_chunks) > 1:
+            chunks = first_chunks[0]
+    feature_format, grid, value_nbytes = _plan_features(rows, chunks, layout)
+    n_sampled = _sample_size(sample_rows, grid, value_nbytes, n_earlier)
+    lazy_chunks = _cut_rows(rows, feature_format, grid)
+    with staged_write(destination) as zarr_group:
         arrays = feature_format.create(zarr_group, grid, dtypes)
-        sampled_by_chunk = draw_sample(grid.row_chunks, n_sampled, seed)
+        sampled_by_chunk = draw_sample(grid.row_chunks, n_sampled, seed + n_earlier)
         plan_writes = partial(
             _plan_row_chunk, arrays, grid, feature_format, target, sampled_by_chunk
         )
@@ -617,10 +705,27 @@ def write_rows(
                 manifest[entry] = value
         if rows.table:
             manifest["table"] = rows.table
+        if rows.dropped:
+            manifest["dropped"] = list(rows.dropped)
         if rows.sample_shape is not None:
             manifest["sample_shape"] = list(rows.sample_shape)
         mark_complete(zarr_group, "dataset", [*arrays, *sample_array_names], manifest)
     return open_single_dataset(location)
+
+
+def _iter_task_names(rows: InputRows) -> Iterator[str]:
+    """Yield the names of the tasks that make some rows. Those that read a dataset have its ID."""
+    graph = HighLevelGraph.merge(*(array.dask for array in (rows.X, *rows.columns.values())))
+    yield from {str(key[0] if isinstance(key, tuple) else key) for key in graph}
+
+
+def _check_appendable(rows: InputRows, target: StoredTarget | None, earlier: Dataset) -> None:
+    dtypes = {name: rows.columns[name].dtype for name in VECTORS if name in rows.columns}
+    if target is not None:
+        dtypes["y"] = target.dtype if target.labels is None else target.labels.dtype
+    if "sample_weight" in dtypes:
+        dtypes["sample_weight"] = np.dtype(np.float64)
+    check_same_arrays(earlier, issparse(rows.X._meta), rows.sample_shape or (), dtypes)
 
 
 def _choose_column_dtypes(rows: InputRows, target: StoredTarget | None) -> dict[str, np.dtype[Any]]:
@@ -724,13 +829,14 @@ def _plan_sparse_features(
     return SparseFeatures.of_rows(rows.X.dtype, nonzeros_per_row, grid), grid, value_nbytes
 
 
-def _sample_size(sample_rows: object, n_rows: int, n_columns: int, value_nbytes: float) -> int:
-    """Return the number of rows in a dataset's stored sample."""
+def _sample_size(sample_rows: object, grid: BlockGrid, value_nbytes: float, n_earlier: int) -> int:
+    """Return how many of the rows go to the stored sample. ``n_earlier`` rows precede them."""
+    n_rows = grid.n_rows
     if sample_rows == "auto":
-        row_nbytes = max(n_columns * value_nbytes, 1)
+        row_nbytes = max(grid.n_columns * value_nbytes, 1)
         n_fitting = max(1, int(_SAMPLE_BYTES / row_nbytes))
-        n_wanted = max(_SAMPLE_ROWS, _SAMPLE_ROWS_PER_COLUMN * n_columns)
-        return min(n_rows, n_wanted, n_fitting)
+        n_wanted = max(_SAMPLE_ROWS, _SAMPLE_ROWS_PER_COLUMN * grid.n_columns)
+        return min(n_rows, ceil_divide(min(n_wanted, n_fitting) * n_rows, n_earlier + n_rows))
     if not isinstance(sample_rows, int | np.integer) or not 1 <= sample_rows <= n_rows:
         raise DataError(f"sample_rows must be 'auto' or from 1 to {n_rows}, found {sample_rows!r}")
     return int(sample_rows)

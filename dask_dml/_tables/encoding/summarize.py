@@ -29,6 +29,7 @@ from dask_dml._partitions.collections.compute import add_in_tree, compute_tasks,
 from dask_dml._partitions.collections.conversion import call_on_partitions
 from dask_dml._partitions.collections.dask_frames import is_dask_frame
 from dask_dml._partitions.values import parse_text
+from dask_dml._partitions.values.dates import name_zone
 from dask_dml._partitions.values.dtypes import (
     CATEGORY,
     NUMBER,
@@ -441,7 +442,7 @@ def _summarize_formats(
 def _summarize_times(column: pd.Series[Any], sample_indices: NDArray[np.intp]) -> NonNumericSummary:
     """Summarize a datetime column. Objects may each have their own zone, so they go to UTC."""
     dtype_zone = getattr(column.dtype, "tz", None)
-    zone = None if dtype_zone is None else str(dtype_zone)
+    zone = None if dtype_zone is None else name_zone(dtype_zone)
     if column.dtype == object and any(getattr(value, "tzinfo", None) for value in column):
         zone = "UTC"
     times = read_times(column, zone)

@@ -9,20 +9,25 @@ from typing import Any
 
 import numpy as np
 import pandas as pd
+from pandas.errors import OutOfBoundsDatetime, OutOfBoundsTimedelta
 
 from dask_dml._partitions.collections.dask_frames import FramePartitions
 from dask_dml._partitions.collections.raw_columns import RawColumns
-from dask_dml._partitions.collections.raw_table import StoredDtype
+from dask_dml._partitions.collections.raw_table import StoredDtype, choose_value_type
+from dask_dml._partitions.values.dates import name_zone
 from dask_dml._partitions.values.dtypes import (
     TEMPORAL,
     as_text,
+    cast_categories,
     has_known_categories,
     plain_column,
+    type_of,
 )
 from dask_dml._storage.zarr.write_dataset import MAX_LABELS
 from dask_dml._tables.encoding.encoders import CategoryEncoder
 from dask_dml._tables.encoding.select_encoder import EncoderOptions, choose_encoder
 from dask_dml._tables.encoding.summaries import ColumnSummary, TableSummary
+from dask_dml.errors import DataError, IngestError
 
 # So few values are categories even if none repeats, as in a very short table.
 _FEW_VALUES = 10
@@ -34,13 +39,14 @@ _ONE_HOT_IF_POSSIBLE = EncoderOptions(
     high_cardinality="one-hot",
 )
 # For each type of values, the dtype of a column whose own cannot be recorded, such as object.
-_USUAL_DTYPES = {
+USUAL_DTYPES = {
     "bool": "boolean",
     "integer": "Int64",
     "text": "str",
     "dates": "datetime64[us]",
     "durations": "timedelta64[us]",
 }
+_CATEGORY_DTYPES = {"bool": np.dtype(bool), "integer": np.dtype(np.int64), "text": np.dtype(object)}
 _JSON_TYPES = ("string", "integer", "floating", "boolean")
 _CELL_BYTES = 8
 
@@ -50,19 +56,40 @@ def holds_categories(name: str, table: TableSummary) -> bool:
     column = table.columns[name]
     if column.type != "text" and not column.is_categorical:
         return False
-    n_values = len(column.categories)
-    if column.categories.n_uncounted or n_values > MAX_LABELS:
+    if not has_few_categories(column):
         return False
-    if column.is_categorical or n_values <= _FEW_VALUES:
+    if column.is_categorical or len(column.categories) <= _FEW_VALUES:
         return True
     choice = choose_encoder(name, table, _ONE_HOT_IF_POSSIBLE)
     return isinstance(choice.encoder, CategoryEncoder) and not choice.unread
 
 
+def has_few_categories(column: ColumnSummary) -> bool:
+    """Whether a store has room for a column's distinct values as categories or labels."""
+    return not column.categories.n_uncounted and len(column.categories) <= MAX_LABELS
+
+
+def list_categories(column: ColumnSummary, name: str) -> list[Any]:
+    """Return a column's distinct values, sorted. Raises `IngestError` if there are too many."""
+    if not has_few_categories(column):
+        raise IngestError(
+            f"column {name!r} has more than {MAX_LABELS:,} distinct values, too many for categories"
+        )
+    dtype = _CATEGORY_DTYPES.get(column.type, np.dtype(np.float64))
+    categories: list[Any] = np.sort(cast_categories(column.categories.names, dtype)).tolist()
+    return categories
+
+
 def is_exact_in_features(name: str, column: ColumnSummary, dtype: Any, raw: RawColumns) -> bool:
     """Whether a column's values can be recovered from the features."""
-    if name in raw.categorical:  # Text that consists of spaces shares the code of blanks.
-        return all(value.strip() for value in column.categories.names.to_pylist())
+    if name in raw.categorical:
+        # Text that consists of spaces shares the code of blanks, and a float64 that happens to be
+        # a float32 too gets the shorter name of that.
+        names = column.categories.names.to_pylist()
+        is_double = column.type == "float" and dtype.kind == "f"
+        if is_double:
+            return all(value.lstrip("-").isdecimal() for value in names)
+        return all(value.strip() for value in names)
     if name not in raw.names:
         return False
     largest = max(column.numbers.maximum, -column.numbers.minimum)
@@ -72,13 +99,14 @@ def is_exact_in_features(name: str, column: ColumnSummary, dtype: Any, raw: RawC
 
 def describe_dtype(empty: pd.Series[Any], column: ColumnSummary, is_exact: bool) -> StoredDtype:
     """Return the dtype in which a column comes back, which is its own if that can be recorded."""
-    dtype: Any = plain_column(empty).dtype if column.type in TEMPORAL else empty.dtype
+    is_blank_time = column.type == "" and type_of(empty) in TEMPORAL
+    dtype: Any = (
+        plain_column(empty).dtype if column.type in TEMPORAL or is_blank_time else empty.dtype
+    )
     if isinstance(dtype, pd.CategoricalDtype):
-        categories = dtype.categories
-        is_listed = has_known_categories(dtype) and len(categories) <= MAX_LABELS
-        if is_listed and categories.inferred_type in _JSON_TYPES:
-            return {"categories": categories.tolist(), "ordered": bool(dtype.ordered)}
-        return "category"
+        return _describe_categories(dtype, column, str(empty.name))
+    if isinstance(dtype, pd.DatetimeTZDtype):
+        return str(pd.DatetimeTZDtype(dtype.unit, name_zone(dtype.tz)))
     # A Dask frame may declare integers, although blanks have made floats of some partitions.
     lacks_room = isinstance(dtype, np.dtype) and dtype.kind in "biu" and column.n_missing
     with suppress(TypeError, NotImplementedError):
@@ -89,21 +117,52 @@ def describe_dtype(empty: pd.Series[Any], column: ColumnSummary, is_exact: bool)
         return "datetime64[us, UTC]"
     if not is_exact and column.type not in TEMPORAL:
         return "str"  # Decimals and Python's integers may exceed 64 bits.
-    return _USUAL_DTYPES.get(column.type, "float64")
+    return USUAL_DTYPES.get(column.type, "float64")
+
+
+def _describe_categories(dtype: Any, column: ColumnSummary, name: str) -> StoredDtype:
+    categories = dtype.categories
+    if not has_known_categories(dtype):
+        if column.type != "single" or not has_few_categories(column):
+            return "category"
+        categories = pd.Index(list_categories(column, name), np.float32)  # Features have float64.
+    if len(categories) > MAX_LABELS or categories.inferred_type not in _JSON_TYPES:
+        return "category"
+    described = {"categories": categories.tolist(), "ordered": bool(dtype.ordered)}
+    is_inferred = pd.Index(described["categories"]).dtype == categories.dtype
+    is_numeric = categories.dtype.kind in "iuf"
+    return (
+        described | {"dtype": str(categories.dtype)}
+        if is_numeric and not is_inferred
+        else described
+    )
 
 
 def open_column(series: Any, dtype: StoredDtype, lengths: tuple[int, ...]) -> FramePartitions:
     """Prepare a Dask Series to become one of `RawTable.arrays`."""
-    kind = "O" if isinstance(dtype, dict) else pd.api.types.pandas_dtype(dtype).kind
-    stored = {"i": np.int64, "m": np.int64, "M": np.int64, "u": np.uint64}.get(kind, object)
-    convert = partial(_convert, dtype=None if stored is object else dtype)
+    stored = choose_value_type(dtype)
+    convert = _as_strings if stored.kind == "O" else partial(cast_exactly, dtype=dtype)
     return FramePartitions(series, convert, np.empty(0, stored), lengths)
 
 
-def _convert(part: pd.Series[Any], dtype: Any) -> Any:
-    if dtype is None:
-        return pd.array(as_text(part), "str")
-    return plain_column(part).astype(dtype).array
+def _as_strings(part: pd.Series[Any]) -> Any:
+    return pd.array(as_text(part), "str")
+
+
+def cast_exactly(part: pd.Series[Any], dtype: Any) -> Any:
+    """Return a column as a pandas array of this dtype. Raises DataError if values would change."""
+    plain = plain_column(part)
+    if plain.isna().all():
+        return pd.array([None] * len(plain), dtype)
+    with suppress(OutOfBoundsDatetime, OutOfBoundsTimedelta):
+        cast = plain.astype(dtype)
+        may_round = plain.dtype.kind in "iu" and cast.dtype.kind == "f"
+        if not may_round or cast.dropna().tolist() == plain.dropna().tolist():
+            return cast.array
+    raise DataError(
+        f"column {part.name!r} has values of dtype {plain.dtype} that {dtype} cannot hold: give it "
+        "the same dtype in all rows"
+    )
 
 
 def estimate_row_nbytes(columns: Mapping[str, ColumnSummary]) -> float:

@@ -67,6 +67,7 @@ class CsvOptions:
     - ``as_text``: columns that are read as text, without type inference.
     - ``known_decimals``: the decimal mark that each column had in the training data. It is used if
       the column's values are ambiguous.
+    - ``known_times``: likewise, the format of each column of dates.
     - ``warns``: whether to warn of columns that are mostly, but not entirely, numbers or dates.
     - ``partition_bytes``: the size of a partition in memory. This also applies to Parquet files.
     """
@@ -79,6 +80,7 @@ class CsvOptions:
     categorical: Collection[str] = field(default=(), compare=False)
     as_text: Collection[str] = field(default=(), compare=False)
     known_decimals: Mapping[str, str] = field(default_factory=dict, compare=False)
+    known_times: Mapping[str, str] = field(default_factory=dict, compare=False)
     warns: bool = field(default=True, compare=False)
     partition_bytes: int | None = field(default=None, compare=False)
 
@@ -196,6 +198,10 @@ def choose_types(
     doubts: dict[str, str] = {}
     for name, summary in columns.items():
         chosen = _choose_type(summary, number_formats[name], missing_marks, is_english)
+        known_time = options.known_times.get(name, ISO)
+        is_ambiguous = parse_text.infer_time_format(summary) == ""
+        if is_ambiguous and summary.times[known_time] == summary.n_known:
+            chosen = ColumnType("datetime64[us]", missing_marks, time=known_time)
         is_categorical = name in options.categorical
         if isinstance(chosen, _StaysText):
             types[name] = text_type

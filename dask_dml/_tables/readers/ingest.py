@@ -31,22 +31,19 @@ from dask_dml._partitions.values.dtypes import (
     NUMERIC,
     TEMPORAL,
     as_pandas,
-    cast_categories,
     category_name,
     is_sparse,
 )
 from dask_dml._partitions.values.filters import Filters, parse_filters
 from dask_dml._partitions.values.notation import as_attrs, get_decimals, get_notations
 from dask_dml._storage.remote_access import options_of
+from dask_dml._storage.zarr.appending import Output, open_output, rewriting_error
 from dask_dml._storage.zarr.dataset import Dataset
-from dask_dml._storage.zarr.locations import resolve_location
-from dask_dml._storage.zarr.overwrite import check_free
 from dask_dml._storage.zarr.store import COLUMNS_GROUP
 from dask_dml._storage.zarr.write_dataset import (
-    MAX_LABELS,
     InputRows,
     StoredTarget,
-    write_dataset,
+    write_features,
     write_rows,
 )
 from dask_dml._tables.encoding.schema import encode_partitions
@@ -58,11 +55,14 @@ from dask_dml._tables.readers.column_storage import (
     estimate_row_nbytes,
     holds_categories,
     is_exact_in_features,
+    list_categories,
     open_column,
 )
+from dask_dml._tables.readers.earlier_table import EarlierTable
 from dask_dml._tables.readers.file_schema import CsvOptions, unique_names
 from dask_dml._tables.readers.listing import Format, describe_files, list_files
 from dask_dml._tables.readers.read_frame import open_tables
+from dask_dml._tables.readers.stored_table import name_hidden_columns, open_if_dataset, read_table
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.objects import list_few, shorten_list, without_keys, without_none
 from dask_dml._utils.paths import check_options
@@ -72,7 +72,6 @@ logger = logging.getLogger(__name__)
 
 Missing = Literal["error", "drop", "keep"]
 
-_CATEGORY_DTYPES = {"bool": np.dtype(bool), "integer": np.dtype(np.int64), "text": np.dtype(object)}
 # pandas and Dask give these names to an unnamed index when they write it or read it back.
 _NO_NAME = re.compile(r"|Unnamed: \d+(_level_\d+)?|__index_level_\d+__|__null_dask_index__")
 # An in-memory DataFrame is converted in batches of this many rows.
@@ -101,6 +100,7 @@ def ingest(
     layout: Layout = "horizontal",
     chunks: Any = "auto",
     overwrite: bool = False,
+    append: bool = False,
     storage_options: Mapping[str, Any] | None = None,
 ) -> Dataset:
     """Convert files or a DataFrame to a dataset, preserving the order of the rows.
@@ -112,14 +112,13 @@ def ingest(
         glob or directory are sorted as in `read_frame`. Compressed CSV is recognized by its suffix.
         A Hive-style directory named ``year=2024`` adds a column ``year``. Unnamed columns and an
         index written by pandas or Dask are not used as features, but other arguments can refer to
-        them.
+        them. A dataset or its store counts as the table that `Dataset.to_frame` gives.
     store : str, Path or zarr store
-        Location of the new dataset; see `write_dataset`.
+        Location of the dataset; see `write_dataset`.
     target : str, optional
-        The column to predict. Omit it for svmlight files, whose format defines the target. In
-        federated learning, omit it if another party holds the target; `ids` is then required.
+        The column to predict, if there is one. Omit it for svmlight files, whose format defines it.
     filters : list of tuple, or list of such lists, optional
-        The rows to read from CSV or Parquet files; see `read_frame`.
+        The rows to read from CSV or Parquet files or a dataset; see `read_frame`.
     drop : sequence of str
         Columns to exclude.
     one_hot : sequence of str
@@ -144,6 +143,11 @@ def ingest(
         CSV parsing options; see `read_frame`.
     layout, chunks, overwrite
         See `write_dataset`.
+    append : bool
+        Whether to add the rows to an existing dataset with a horizontal layout. Only they are
+        written. The target, ids, weights, dropped columns and encodings are the dataset's. New
+        categories and blanks are taken, and dtypes widen, as from integers to floats. Datasets
+        that are open keep their rows.
     storage_options : dict, optional
         Filesystem options for all URLs in ``source`` and ``store``, such as
         ``{"key": ..., "secret": ...}``, as in pandas and Dask.
@@ -156,9 +160,11 @@ def ingest(
     ------
     IngestError
         If files are missing, truncated, malformed or have conflicting columns, if a column is
-        unknown or nested, or if targets are missing. The message names the file or the columns.
+        unknown or nested, if targets are missing, or if appended columns have other names or kinds
+        of values than the dataset's. The message names the file or the columns.
     StoreExistsError
-        If ``store`` already exists and ``overwrite`` is False.
+        If ``store`` already exists and neither ``overwrite`` nor ``append`` is set, or if another
+        writer has changed it since this call began. The store then has none of these rows.
     StoreError
         If access to the files or the store is denied, or the store times out.
 
@@ -192,14 +198,10 @@ def ingest(
     listed = list(source) if isinstance(source, list | tuple) else [source]
     paths = [*listed, store] if are_files else [store]
     check_options(storage_options, paths, "source or store")
-    store_options = options_of(store, storage_options)
-    check_free(resolve_location(store, store_options), overwrite, "dataset")
-    write_options = {
-        "layout": layout,
-        "chunks": chunks,
-        "overwrite": overwrite,
-        "storage_options": store_options,
-    }
+    output = open_output(
+        store, options_of(store, storage_options), overwrite=overwrite, append=append, layout=layout
+    )
+    blocks = {"layout": layout, "chunks": chunks}
     column_arguments: dict[str, Any] = {
         "target": target,
         "drop": drop,
@@ -212,18 +214,29 @@ def ingest(
         sep=sep, decimal=decimal, thousands=thousands, encoding=encoding, na_values=na_values
     )
     row_filter = parse_filters(filters)
+    for argument in ("drop", "one_hot", "categorical"):
+        if isinstance(value := column_arguments[argument], str):
+            raise IngestError(f"{argument} must be a list of columns: {argument}=[{value!r}]")
 
-    if are_files:
+    dataset = open_if_dataset(source, storage_options) if format is None else None
+    if dataset is not None:
+        csv_options.require_defaults("a dataset")
+        dataset, hidden = name_hidden_columns(dataset)
+        column_arguments |= {role: column_arguments[role] or hidden[role] for role in hidden}
+        csv_options = replace(csv_options, na_values=dataset._raw_columns.na_values)
+        frame = read_table(dataset, row_filter)
+        label = dataset.url
+    elif are_files:
         file_format, files = list_files(source, format, storage_options, row_filter=row_filter)
         if file_format == "svmlight":
             column_arguments["filters"] = filters
             csv_options.require_defaults(file_format)
-            return _ingest_svmlight(
-                files, store, column_arguments, dtype=dtype, write_options=write_options
-            )
+            return _ingest_svmlight(files, output, column_arguments, dtype=dtype, blocks=blocks)
         # Labels must not be parsed as dates, and dropped columns need not be parsed at all.
         categorical_columns = [name for name in (target, ids, *one_hot, *categorical) if name]
         csv_options = replace(csv_options, categorical=categorical_columns, as_text=drop)
+        if output.earlier is not None and file_format == "csv":
+            csv_options = EarlierTable(output.earlier).adapt(csv_options)
         frame = open_tables(file_format, files, csv_options, row_filter=row_filter).frame
         label = describe_files(files) + (f" with the filter {row_filter}" if filters else "")
     elif filters:
@@ -243,24 +256,27 @@ def ingest(
                 f"DataFrame, found {type(source).__name__}; collect() a LazyFrame, and write "
                 "arrays with dask_dml.write_dataset"
             )
-    return _ingest_frame(
-        frame,
-        store,
-        column_arguments,
-        missing=missing,
-        dtype=dtype,
-        na_values=sorted(csv_options.missing - {""}),
-        label=label,
-        write_options=write_options,
-    )
+    try:
+        return _ingest_frame(
+            frame,
+            output,
+            column_arguments,
+            missing=missing,
+            dtype=dtype,
+            na_values=sorted(csv_options.missing - {""}),
+            label=label,
+            blocks=blocks,
+        )
+    except DataError as error:
+        raise IngestError(f"{label}: {error}") from error
 
 
 def _ingest_svmlight(
     files: list[File],
-    store: object,
+    output: Output,
     column_arguments: dict[str, Any],
     dtype: str | None,
-    write_options: dict[str, Any],
+    blocks: dict[str, Any],
 ) -> Dataset:
     """Load svmlight files as one sparse matrix and a target, and write them.
 
@@ -283,27 +299,44 @@ def _ingest_svmlight(
     y = np.concatenate(parts[1::2])
     if 0 in X.shape:
         raise IngestError(f"{describe_files(files)} has no rows")
-    return write_dataset(store, X, y, **write_options)
+    if output.earlier is not None:  # The files do not tell how many columns of zeros follow.
+        shape = X.shape[0], max(X.shape[1], output.earlier.n_columns)
+        X = scipy.sparse.csr_array((X.data, X.indices, X.indptr), shape)
+    return write_features(output, X, y, **blocks)
 
 
 def _ingest_frame(
     frame: Any,
-    store: object,
+    output: Output,
     column_arguments: dict[str, Any],
     missing: Missing,
     dtype: str | None,
     na_values: list[str],
     label: str,
-    write_options: dict[str, Any],
+    blocks: dict[str, Any],
 ) -> Dataset:
     """Summarize, encode and write a DataFrame. For a Dask DataFrame, the workers do this."""
     frame, names, index_names = _move_index_to_columns(frame, label)
-    roles = _assign_roles(names, index_names, column_arguments)
-    # These columns are stored as the arrays "y", "ids" and "sample_weight".
-    vectors = {"y" if key == "target" else key: name for key, name in roles.non_features.items()}
     frame = frame.rename(columns={name: str(name) for name in frame.columns})
-    used = {*roles.features, *vectors.values()}
-    frame = frame[[name for name in frame.columns if name in used]]
+    order = list(frame.columns)
+    dropped = list(column_arguments["drop"])
+    earlier = None
+    if output.earlier is not None and output.earlier.storage == "sparse":
+        column_arguments["target"] = column_arguments["target"] or output.earlier.target
+    elif output.earlier is not None:
+        if not output.earlier._table.dtypes:
+            obstacle = "was written by write_dataset or by version 0.2, and records no dtypes"
+            raise rewriting_error(output.earlier, obstacle)
+        earlier = EarlierTable(output.earlier)
+        dropped = list(dict.fromkeys([*earlier.dropped, *dropped]))
+        names = [name for name in names if name not in dropped]
+        column_arguments = earlier.complete_arguments(column_arguments) | {"drop": ()}
+        earlier.check_names(names, index_names)
+        order = list(earlier.dtypes)
+        names = [name for name in order if name in names]
+    roles = _assign_roles(names, index_names, column_arguments)
+    used = {*roles.features, *roles.non_features.values()}
+    frame = frame[[name for name in order if name in used]]
 
     # The first pass summarizes the columns.
     is_local = not is_dask_frame(frame)
@@ -311,46 +344,39 @@ def _ingest_frame(
     target = roles.non_features.get("target")
     counted = {name for name in (*roles.categorical, target) if name}
     summary = summarize_table(lazy_frame, SummaryOptions(counted), is_local=is_local)
+    if earlier is not None:
+        earlier = earlier.check_kinds(summary.columns)
     _check_types(summary.columns, roles, label)
     _check_missing(summary, roles, missing, label)
-    roles = _choose_features(roles, summary)
-    raw_columns = replace(
-        _describe_columns(summary.columns, roles, missing=missing, dtype=dtype, label=label),
-        decimals=get_decimals(frame),
-        na_values=na_values,
+    roles = _choose_features(roles, summary, earlier)
+    raw_columns = _describe_columns(
+        summary.columns,
+        roles,
+        missing=missing,
+        dtype=_choose_dtype(dtype, summary.columns, roles, earlier),
+        label=label,
     )
-    encoder = make_encoder(raw_columns)
-    meta = lazy_frame._meta
-    # The other columns are stored by themselves, some of them in addition to their features.
-    apart = {
-        name: column
-        for name, column in summary.columns.items()
-        if name not in vectors.values()
-        and not is_exact_in_features(name, column, meta[name].dtype, raw_columns)
-    }
-    dtypes = {
-        name: describe_dtype(meta[name], column, is_exact=name not in apart)
-        for name, column in summary.columns.items()
-    }
-    paths = {name: f"{COLUMNS_GROUP}/{j}" for j, name in enumerate(apart)}
-    table = {
-        "dtypes": dtypes,
-        "roles": without_keys(roles.non_features, ["target"]),
-        "attrs": as_attrs(get_notations(frame)),
-        "paths": paths,
-        "row_nbytes": estimate_row_nbytes(apart),
-    }
+    raw_columns = replace(raw_columns, decimals=get_decimals(frame), na_values=na_values)
+    notations = get_notations(frame)
+    if earlier is not None:
+        raw_columns = earlier.add_notes(raw_columns)
+        notations |= earlier.notations
+    table = _describe_table(lazy_frame._meta, summary, roles, raw_columns, earlier)
+    table["attrs"] = as_attrs(notations)
 
     # The second pass encodes and writes them.
+    # These columns are stored as the arrays "y", "ids" and "sample_weight".
+    vectors = {"y" if key == "target" else key: name for key, name in roles.non_features.items()}
     # Sparse numeric columns bypass the encoder, which would make them dense.
-    if not (roles.categorical or apart) and is_sparse(frame[roles.features].dtypes):
+    has_only_numbers = not (roles.categorical or table["paths"] or earlier)
+    if has_only_numbers and is_sparse(frame[roles.features].dtypes):
         if missing == "drop":
             frame = frame.dropna()
-        sparse_dtype = pd.SparseDtype(encoder.dtype, 0)  # type: ignore[arg-type]
+        sparse_dtype = pd.SparseDtype(np.dtype(raw_columns.dtype), 0)
         features = frame[roles.features].astype(sparse_dtype)
         given = {key: frame[name] for key, name in vectors.items()}
         y = given.pop("y", None)
-        return write_dataset(store, features, y, **given, **write_options)
+        return write_features(output, features, y, **given, **blocks)
     lengths = summary.partitions
     if missing == "drop":
         lazy_frame = lazy_frame.map_partitions(drop_incomplete, meta=lazy_frame._meta)
@@ -361,27 +387,52 @@ def _ingest_frame(
         if mixes_text_and_numbers:
             lazy_frame[name] = lazy_frame[name].map(category_name, meta=(name, object))
     stored_target = None if target is None else _choose_target(summary.columns[target], target)
-    location = resolve_location(store, write_options.pop("storage_options"))
-    try:
-        X = encode_partitions(encoder, lazy_frame, check=None, lengths=lengths)
-        parts = {key: partitions_of(lazy_frame[name], key) for key, name in vectors.items()}
-        parts["X"] = partitions_of(X.encoding, "X")
-        for name, path in paths.items():
-            parts[path] = open_column(lazy_frame[name], dtypes[name], lengths)
-        arrays = arrays_from_partitions(parts)
-        features = arrays.pop("X")
-        rows = InputRows(
-            features,
-            names=list(X.columns),
-            columns=arrays,
-            target_name=target,
-            is_local=is_local,
-            raw_columns=raw_columns,
-            table=table,
+    X = encode_partitions(make_encoder(raw_columns), lazy_frame, check=None, lengths=lengths)
+    parts = {key: partitions_of(lazy_frame[name], key) for key, name in vectors.items()}
+    parts["X"] = partitions_of(X.encoding, "X")
+    for name, path in table["paths"].items():
+        parts[path] = open_column(lazy_frame[name], table["dtypes"][name], lengths)
+    arrays = arrays_from_partitions(parts)
+    rows = InputRows(
+        arrays.pop("X"),
+        names=list(X.columns),
+        columns=arrays,
+        target_name=target,
+        is_local=is_local,
+        raw_columns=raw_columns,
+        table=table,
+        dropped=dropped,
+    )
+    return write_rows(rows, stored_target, output, **blocks)
+
+
+def _describe_table(
+    meta: pd.DataFrame,
+    summary: TableSummary,
+    roles: ColumnRoles,
+    raw_columns: RawColumns,
+    earlier: EarlierTable | None,
+) -> dict[str, Any]:
+    """Return the manifest's entry from which a `RawTable` is made, without its ``attrs``."""
+    already_apart = () if earlier is None else earlier.dataset._table.arrays
+    # These columns are stored by themselves, some of them in addition to their features.
+    apart = {}
+    dtypes = {}
+    for name, column in summary.columns.items():
+        is_exact = name in roles.non_features.values() or (
+            name not in already_apart
+            and is_exact_in_features(name, column, meta[name].dtype, raw_columns)
         )
-        return write_rows(rows, stored_target, location, **write_options)
-    except DataError as error:
-        raise IngestError(f"{label}: {error}") from error
+        if not is_exact:
+            apart[name] = column
+        dtype = describe_dtype(meta[name], column, is_exact)
+        dtypes[name] = dtype if earlier is None else earlier.unite_dtype(name, dtype, column)
+    return {
+        "dtypes": dtypes,
+        "roles": without_keys(roles.non_features, ["target"]),
+        "paths": {name: f"{COLUMNS_GROUP}/{j}" for j, name in enumerate(apart)},
+        "row_nbytes": estimate_row_nbytes(apart),
+    }
 
 
 def _as_dask_frame(frame: pd.DataFrame) -> Any:
@@ -437,14 +488,6 @@ def _assign_roles(columns: list[str], index: list[str], given: Mapping[str, Any]
     one_hot = given["one_hot"]
     categorical = given["categorical"]
     list_arguments = {"drop": given["drop"], "one_hot": one_hot, "categorical": categorical}
-    for argument, value in list_arguments.items():
-        if isinstance(value, str):
-            raise IngestError(f"{argument} must be a list of columns: {argument}=[{value!r}]")
-    if given["target"] is None and given["ids"] is None:
-        raise IngestError(
-            f"target is needed: the column to predict, one of {shorten_list(columns)}; or, where "
-            "another party has it, ids, by which the stores are joined"
-        )
     single_arguments = {name: given[name] for name in ("target", "ids", "sample_weight")}
     non_features = without_none(single_arguments)
     used = list(non_features.items())
@@ -520,18 +563,27 @@ def _check_types(columns: Mapping[str, ColumnSummary], roles: ColumnRoles, label
             )
 
 
-def _choose_features(roles: ColumnRoles, summary: TableSummary) -> ColumnRoles:
+def _choose_features(
+    roles: ColumnRoles, summary: TableSummary, earlier: EarlierTable | None
+) -> ColumnRoles:
     """Add the columns that hold categories to ``categorical``, and leave out dates and text."""
-    categorical = {
-        name: roles.categorical.get(name)
-        for name in roles.features
-        if name in roles.categorical or holds_categories(name, summary)
-    }
-    features = [
-        name
-        for name in roles.features
-        if name in categorical or summary.columns[name].type in (*NUMERIC, "")
-    ]
+    categorical = {}
+    features = []
+    for name in roles.features:
+        column = summary.columns[name]
+        if earlier is not None and name in roles.categorical:
+            is_categorical = earlier.keeps_categories(name, column)
+            is_number = False
+        elif earlier is not None and name not in earlier.filled:
+            is_categorical = False
+            is_number = name in earlier.dataset._raw_columns.names
+        else:
+            is_categorical = name in roles.categorical or holds_categories(name, summary)
+            is_number = column.type in (*NUMERIC, "")
+        if is_categorical:
+            categorical[name] = roles.categorical.get(name)
+        if is_categorical or is_number:
+            features.append(name)
     return replace(roles, features=features, categorical=categorical)
 
 
@@ -573,13 +625,13 @@ def _describe_columns(
     roles: ColumnRoles,
     *,
     missing: Missing,
-    dtype: str | None,
+    dtype: str,
     label: str,
 ) -> RawColumns:
-    """Choose the categories of the encoded columns, and the dtype of the features."""
+    """Choose the categories of the encoded columns."""
 
-    def list_categories(name: str) -> list[Category]:
-        observed = _list_categories(columns[name], name)
+    def choose_categories(name: str) -> list[Category]:
+        observed = list_categories(columns[name], name)
         categories = [value for value in observed if str(value).strip()]
         keeps_nulls = missing == "keep" and columns[name].n_missing > 0
         has_blanks = keeps_nulls or len(categories) < len(observed)
@@ -592,23 +644,28 @@ def _describe_columns(
         # Blanks come first, since `summary()` takes the last category as the reference group.
         return [None, *categories] if has_blanks else categories
 
-    if dtype is None:
-        dtype = _choose_default_dtype(columns, roles)
-    if dtype not in ("float32", "float64"):
-        raise IngestError(f"dtype must be 'float32' or 'float64', found {dtype!r}")
     described = RawColumns(
         names=roles.features,
-        categorical={name: list_categories(name) for name in roles.categorical},
+        categorical={name: choose_categories(name) for name in roles.categorical},
         dtype=dtype,
     )
     return described.select(roles.features)  # This puts them in the order of their features.
 
 
-def _choose_default_dtype(columns: Mapping[str, ColumnSummary], roles: ColumnRoles) -> str:
-    """Return "float32" if the numeric features have that dtype, and otherwise "float64"."""
+def _choose_dtype(
+    given: str | None,
+    columns: Mapping[str, ColumnSummary],
+    roles: ColumnRoles,
+    earlier: EarlierTable | None,
+) -> str:
+    """Return the dtype of the features, which is "float32" by default if the numbers have it."""
+    if given not in (None, "float32", "float64"):
+        raise IngestError(f"dtype must be 'float32' or 'float64', found {given!r}")
     types = {columns[name].type for name in roles.features if name not in roles.categorical}
     deciding_types = types - {"bool", ""}  # Booleans and columns without values fit either dtype.
-    return "float32" if deciding_types == {"single"} else "float64"
+    if earlier is not None:
+        return earlier.choose_feature_dtype(given, are_single=deciding_types <= {"single"})
+    return given or ("float32" if deciding_types == {"single"} else "float64")
 
 
 def _check_categories(observed: Sequence[str], allowed: set[str], label: str) -> None:
@@ -621,21 +678,10 @@ def _check_categories(observed: Sequence[str], allowed: set[str], label: str) ->
         )
 
 
-def _list_categories(column: ColumnSummary, name: str) -> list[Any]:
-    """Return a column's distinct values, sorted. Raises `IngestError` if there are too many."""
-    if column.categories.n_uncounted or len(column.categories) > MAX_LABELS:
-        raise IngestError(
-            f"column {name!r} has more than {MAX_LABELS:,} distinct values, too many for categories"
-        )
-    dtype = _CATEGORY_DTYPES.get(column.type, np.dtype(np.float64))
-    categories: list[Any] = np.sort(cast_categories(column.categories.names, dtype)).tolist()
-    return categories
-
-
 def _choose_target(column: ColumnSummary, name: str) -> StoredTarget:
     """Choose whether the target is stored as numbers or as indices into its sorted labels."""
     if column.type == "text":
-        return StoredTarget.of_labels(np.array(_list_categories(column, name), dtype=object))
+        return StoredTarget.of_labels(np.array(list_categories(column, name), dtype=object))
     if column.type == "bool":
         return StoredTarget.of_labels(np.array([False, True]))
     dtypes = {"integer": np.int64, "single": np.float32}

@@ -149,6 +149,12 @@ def is_glob(path: str) -> bool:
     return any(wildcard in path for wildcard in "*?[")
 
 
+def has_file(url: str, name: str, storage_options: Mapping[str, Any] | None) -> bool:
+    """Whether a path or URL is a folder with a file of this name."""
+    folder = _locate(url, storage_options)
+    return bool(folder.filesystem.isfile(f"{folder.path.rstrip('/')}/{name}"))
+
+
 def _locate(url: str, storage_options: Mapping[str, Any] | None) -> File:
     """Return a file, folder or pattern on its filesystem, which forgets all earlier listings."""
     try:

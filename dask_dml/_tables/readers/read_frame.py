@@ -51,6 +51,7 @@ from dask_dml._tables.readers.listing import (
     plain_suffix,
 )
 from dask_dml._tables.readers.plan import MERGED_BYTES, plan_partitions
+from dask_dml._tables.readers.stored_table import open_if_dataset, read_table
 from dask_dml._utils.batches import group_neighbors
 from dask_dml._utils.objects import (
     group_by,
@@ -128,7 +129,7 @@ def read_frame(
     na_values: Sequence[str] = (),
     storage_options: Mapping[str, Any] | None = None,
 ) -> Any:
-    r"""Read CSV files, Parquet files or a Delta table as a Dask DataFrame.
+    r"""Read CSV files, Parquet files, a Delta table or a dataset as a Dask DataFrame.
 
     The files are listed now, large ones are split, and tiny neighbors are merged into partitions of
     up to 4 MB. A column that some files lack is missing in their rows, with a warning. As in
@@ -156,7 +157,8 @@ def read_frame(
         by `dask.dataframe.read_parquet`, with ``part.2`` before ``part.10``. A list keeps its
         order. Files and directories whose names begin with ``.`` or ``_`` are skipped. The
         directory of a Delta table is read in the order of its appends, and needs the extra
-        ``delta``.
+        ``delta``. The store of a dataset gives `Dataset.to_frame`, and takes ``filters`` and
+        ``dtype``.
     filters : list of tuple, or list of such lists, optional
         The rows to read, as in `pandas.read_parquet`: those that meet every ``(column, operator,
         value)`` of the list, or of any one of several lists. The operators are ``==``, ``!=``,
@@ -208,9 +210,6 @@ def read_frame(
     """
     row_filter = parse_filters(filters)
     partition_bytes = None if partition_size is None else _parse_size(partition_size)
-    kind, files = list_files(
-        source, given=None, storage_options=storage_options, version=version, row_filter=row_filter
-    )
     options = CsvOptions(
         sep=sep,
         decimal=decimal,
@@ -219,7 +218,18 @@ def read_frame(
         na_values=na_values,
         partition_bytes=partition_bytes,
     )
-    return open_tables(kind, files, options, dtype, row_filter).frame
+    dataset = open_if_dataset(source, storage_options)
+    if dataset is None:
+        kind, files = list_files(source, None, storage_options, version, row_filter)
+        return open_tables(kind, files, options, dtype, row_filter).frame
+    options.require_defaults("a dataset")
+    if version is not None or partition_size is not None:
+        raise IngestError(
+            f"version and partition_size are for files, and {dataset.url} is a dataset: leave "
+            "them out, and change its blocks with Dataset.repartition"
+        )
+    frame = read_table(dataset, row_filter)
+    return frame if dtype is None else frame.astype(dtype)
 
 
 def _parse_size(size: int | str) -> int:

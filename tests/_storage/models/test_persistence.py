@@ -15,7 +15,7 @@ import dask_dml as dml
 from dask_dml import linear_model
 from dask_dml._numerics.blas import blas_name
 from dask_dml._storage.models.persistence import Storable
-from dask_dml._storage.zarr.atomic_write import load_arrays, save_arrays
+from dask_dml._storage.zarr.saved_arrays import load_arrays, save_arrays
 from dask_dml.errors import (
     CorruptChunkError,
     IncompatibleError,

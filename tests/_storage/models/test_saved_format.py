@@ -13,7 +13,7 @@ import sklearn
 from support.saved_models import ARCHIVE, MODELS, fit_and_save, predict
 
 import dask_dml as dml
-from dask_dml._storage.zarr.atomic_write import load_arrays
+from dask_dml._storage.zarr.saved_arrays import load_arrays
 from dask_dml.errors import DataWarning
 
 # These have defaults, so the archive need not be replaced, and keeps the models of version 0.1.0.

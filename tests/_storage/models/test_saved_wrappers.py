@@ -22,7 +22,7 @@ from sklearn.pipeline import make_pipeline
 import dask_dml as dml
 from dask_dml._cli import main
 from dask_dml._storage.models.persistence import check_savable
-from dask_dml._storage.zarr.atomic_write import load_arrays, save_arrays
+from dask_dml._storage.zarr.saved_arrays import load_arrays, save_arrays
 from dask_dml.compose import make_column_selector, make_column_transformer
 from dask_dml.ensemble import HistGradientBoostingClassifier
 from dask_dml.errors import DataError, IncompatibleError, StoreFormatError

@@ -12,7 +12,7 @@ from sklearn.base import clone
 from sklearn.exceptions import NotFittedError
 
 import dask_dml as dml
-from dask_dml._storage.zarr.atomic_write import load_arrays, save_arrays
+from dask_dml._storage.zarr.saved_arrays import load_arrays, save_arrays
 from dask_dml.errors import IncompatibleError, StoreExistsError, StoreFormatError
 from dask_dml.linear_model import HuberRegressor, LogisticRegression, Ridge
 

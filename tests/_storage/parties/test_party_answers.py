@@ -139,7 +139,12 @@ class Observer:
         self._measure(read_fields(result, function.__name__))
 
     def _examine_store(self, dataset, *_):
-        self._measure(read_fields([dataset._manifest, dataset.classes], "metadata"))
+        self._measure(
+            read_fields(
+                [*(part.schema.manifest for part in dataset._rows.parts), dataset.classes],
+                "metadata",
+            )
+        )
 
     def _examine_round(self, _result, executor, query, _map):
         if not executor.source.columns.is_owned:

@@ -6,7 +6,6 @@ import asyncio
 import math
 import os
 import shutil
-import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from itertools import count
@@ -15,19 +14,17 @@ from pathlib import Path
 import dask
 import dask.array as da
 import fsspec
-import google_crc32c
 import numpy as np
-import psutil
 import pytest
 from fsspec.implementations.memory import MemoryFileSystem
 from zarr.core.sync import sync
 from zarr.storage import FsspecStore, LocalStore
 
 from dask_dml import open_dataset, write_dataset
-from dask_dml._storage.zarr.atomic_write import is_running, load_arrays, save_arrays, staged_write
 from dask_dml._storage.zarr.locations import list_names, resolve_location
-from dask_dml._storage.zarr.store import mark_complete, read_manifest, read_store, write_arrays
-from dask_dml.errors import StoreError, StoreExistsError
+from dask_dml._storage.zarr.saved_arrays import load_arrays, save_arrays
+from dask_dml._storage.zarr.store import read_manifest, read_store
+from dask_dml.errors import StoreError
 
 X = np.arange(12.0).reshape(6, 2)
 
@@ -121,7 +118,7 @@ def save_state(store):
 def faults(monkeypatch) -> Faults:
     """Calls that change files or objects fail when a test says so."""
     faults = Faults()
-    for name in ("pipe_file", "rm"):
+    for name in ("pipe_file", "put_file", "rm"):
         method = getattr(MemoryFileSystem, name)
         monkeypatch.setattr(FaultyFileSystem, name, faults.wrap(method), raising=False)
     for name in ("rename", "replace", "unlink", "mkdir", "rmdir"):
@@ -182,20 +179,6 @@ def test_rows_are_added_to_a_store_that_is_read_meanwhile(faults, store):
     assert_nothing_else(store)
 
 
-def test_two_writers_do_not_disturb_each_other(store):
-    save_arrays(store, {"a": np.zeros(1)}, {})
-    with staged_write(resolve_location(store), overwrite=True, kind="model") as group:
-        write_arrays(group, {"a": np.ones(1)}, compress=False)
-        save_arrays(store, {"a": np.full(1, 2.0)}, {}, overwrite=True)
-        assert load_arrays(store)[0]["a"] == 2.0
-        sums = {"a": google_crc32c.value(np.ones(1).tobytes())}
-        mark_complete(
-            group, "model", ["a"], {"dtypes": {"a": "<f8"}, "sums": sums, "attributes": {}}
-        )
-    assert load_arrays(store)[0]["a"] == 1.0
-    assert_nothing_else(store)
-
-
 def test_a_finished_store_does_not_identify_its_writer(store):
     filesystem, path = fsspec.core.url_to_fs(store)
     for overwrite in (False, True):
@@ -204,31 +187,6 @@ def test_a_finished_store_does_not_identify_its_writer(store):
         assert b'"uid"' in content
         assert b'"pid"' not in content
         assert b'"machine"' not in content
-
-
-def test_a_copy_that_is_about_to_be_renamed_survives_another_writer(tmp_path, monkeypatch):
-    store = tmp_path / "d.zarr"
-
-    def overtake(rename, folder):
-        monkeypatch.undo()
-        save_arrays(store, {"a": np.zeros(1)}, {})
-        rename(folder)
-
-    monkeypatch.setattr("dask_dml._storage.zarr.atomic_write.retry_if_locked", overtake)
-    save_arrays(store, {"a": np.ones(1)}, {}, overwrite=True)
-    assert load_arrays(store)[0]["a"] == 1.0
-    assert_nothing_else(store)
-
-
-def test_a_writer_that_may_not_overwrite_does_not_replace_a_newcomer(store):
-    def write():
-        with staged_write(resolve_location(store), overwrite=False, kind="model") as group:
-            save_arrays(store, {"a": np.full(1, 2.0)}, {}, overwrite=True)
-            mark_complete(group, "model", [], {"dtypes": {}, "attributes": {}})
-
-    with pytest.raises(StoreExistsError, match="by someone else meanwhile"):
-        write()
-    assert load_arrays(store)[0]["a"] == 2.0
 
 
 def test_a_reader_that_meets_a_replaced_store_reads_the_new_one(store):
@@ -282,18 +240,3 @@ def test_a_symbolic_link_leads_to_the_same_store(tmp_path, monkeypatch):
     assert open_dataset(Path("d.zarr")).grid.shape == (3, 1)
     assert (tmp_path / "d.zarr").is_symlink()
     assert_nothing_else(tmp_path / "disk" / "d.zarr")
-
-
-def test_a_writer_is_told_from_other_processes_with_the_same_pid():
-    with staged_write(resolve_location(url()), overwrite=False, kind="model", job={}) as group:
-        writer = group.attrs["dask_dml"]["writer"]
-        mark_complete(group, "model", [], {})
-    assert writer["pid"] == os.getpid()
-    now_s = time.time()
-    assert is_running(writer, now_s)
-    assert not is_running(writer | {"began_s": psutil.Process().create_time() - 3600.0}, now_s)
-    unused = next(pid for pid in count(2**22 + 1) if not psutil.pid_exists(pid))
-    assert not is_running(writer | {"pid": unused}, now_s)
-    elsewhere = writer | {"machine": "another", "pid": unused}
-    assert is_running(elsewhere, now_s + 24 * 3600.0)
-    assert not is_running(elsewhere, now_s + 30 * 24 * 3600.0)

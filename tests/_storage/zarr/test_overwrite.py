@@ -13,8 +13,9 @@ import zarr
 
 import dask_dml as dml
 from dask_dml._cli.common import check_output_free
-from dask_dml._storage.zarr.atomic_write import load_arrays, save_arrays, staged_write
+from dask_dml._storage.zarr.atomic_write import Destination, staged_write
 from dask_dml._storage.zarr.locations import resolve_location
+from dask_dml._storage.zarr.saved_arrays import load_arrays, save_arrays
 from dask_dml._storage.zarr.store import mark_complete
 from dask_dml._tables.readers.read_frame import write_frame
 from dask_dml.errors import StoreExistsError, StoreFormatError
@@ -135,11 +136,13 @@ def test_a_foreign_store_that_quotes_our_manifest_is_kept(tmp_path):
 
 def test_a_store_that_appears_during_the_write_is_kept(root):
     def write():
-        with staged_write(resolve_location(f"{root}/f"), overwrite=True) as group:
+        with staged_write(
+            Destination.open(resolve_location(f"{root}/f"), "dataset", True)
+        ) as group:
             mark_complete(group, "dataset", [], {})
             write_foreign(f"{root}/f")
 
-    with pytest.raises(StoreExistsError, match="did not write"):
+    with pytest.raises(StoreExistsError, match="by someone else meanwhile"):
         write()
     np.testing.assert_array_equal(zarr.open_group(f"{root}/f", mode="r")["X"], X)
 

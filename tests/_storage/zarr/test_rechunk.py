@@ -89,7 +89,7 @@ def same(found: Dataset, expected: Dataset) -> None:
     for name in ("feature_names", "target", "n_values", "categories", "storage", "n_rows"):
         assert getattr(found, name) == getattr(expected, name), name
     assert bits(found.classes) == bits(expected.classes)
-    assert found._manifest["sample"] == expected._manifest["sample"]
+    assert found._rows.schema.manifest["sample"] == expected._rows.schema.manifest["sample"]
     assert found.uid != expected.uid
 
 
@@ -262,7 +262,7 @@ def test_a_copy_resumes_after_its_last_block(by_rows, tmp_path, monkeypatch):
         raise StopError
 
     with monkeypatch.context() as patch:
-        patch.setattr("dask_dml._storage.zarr.atomic_write._move_into_place", fail)
+        patch.setattr("dask_dml._storage.zarr.atomic_write._commit", fail)
         with pytest.raises(StopError):
             by_rows.repartition(tmp_path / "b.zarr", "vertical")
     events = []

@@ -104,7 +104,7 @@ def test_nothing_that_is_shown_or_saved_has_a_secret(url, tmp_path):
     files = [path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()]
     files += [file.getvalue() for file in MemoryFileSystem.store.values()]
     for shown in (
-        repr(dataset), dataset._repr_html_(), str(dataset._arrays), repr(resolve_location(url)),
+        repr(dataset), dataset._repr_html_(), str(dataset._rows), repr(resolve_location(url)),
         repr(place), repr(model), model.history_.to_csv(), model.faults_.to_csv(), str(files),
     ):  # fmt: skip
         assert_hidden(shown)
@@ -143,11 +143,11 @@ def test_a_url_is_refused_where_a_file_is_needed():
 
 
 def test_a_failed_upload_hides_the_secret_in_its_url(monkeypatch):
-    def refuse(filesystem, source, target):
+    def refuse(filesystem, source, target, mode):
         raise PermissionError(f"no access to {URLS[1]}")
 
     monkeypatch.setattr("fsspec.implementations.memory.MemoryFileSystem.put_file", refuse)
-    with pytest.raises(dml.errors.StoreError, match="cannot be written") as raised:
+    with pytest.raises(dml.errors.StoreError, match="refuses access") as raised:
         Ridge().fit(X, X[:, 0]).report(f"memory://{URLS[1].partition('://')[2]}")
     assert_hidden(everything(raised.value))
 

@@ -16,8 +16,8 @@ import zarr
 from zarr.storage import LocalStore, MemoryStore, StorePath
 
 from dask_dml import open_dataset, write_dataset
-from dask_dml._storage.zarr.atomic_write import load_arrays, save_arrays
 from dask_dml._storage.zarr.locations import list_names, resolve_location
+from dask_dml._storage.zarr.saved_arrays import load_arrays, save_arrays
 from dask_dml._storage.zarr.store import read_manifest, write_manifest
 from dask_dml.errors import (
     CorruptChunkError,
@@ -180,7 +180,7 @@ def test_a_newer_format_asks_for_a_newer_version():
     write(store)
     write_manifest(store, read_manifest(resolve_location(store)) | {"format": 99})
     with pytest.raises(
-        StoreVersionError, match=r"format 99, .* reads 2 and 3: open it with the version"
+        StoreVersionError, match=r"format 99, .* reads 2 to 4: open it with the version"
     ):
         open_dataset(store)
 
@@ -217,7 +217,7 @@ def test_every_flipped_bit_of_metadata_is_refused_or_without_effect(tmp_path, fi
         except StoreFormatError:
             n_refused += 1
         else:  # white space
-            assert opened._manifest == written._manifest
+            assert opened._rows.schema.manifest == written._rows.schema.manifest
     assert n_refused > 100
 
 

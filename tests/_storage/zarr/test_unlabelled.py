@@ -1,4 +1,4 @@
-"""Stores with features and ids but without a target, which another owner has."""
+"""Stores without a target: for clustering, for plain analysis, or since another party has it."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ from zarr.storage import MemoryStore
 from dask_dml import ingest, write_dataset
 from dask_dml._cli import main
 from dask_dml._storage.parties.federated_dataset import require_target
-from dask_dml.errors import DataError, IngestError
+from dask_dml.cluster import KMeans
+from dask_dml.errors import DataError
 from dask_dml.linear_model import Ridge
 
 IDS = [f"row {i}" for i in range(9)]
@@ -60,24 +61,29 @@ def test_sources_are_ingested_without_a_target(tmp_path, source):
     assert dataset.y is None
 
 
-@pytest.mark.parametrize(
-    ("arguments", "message"),
-    [
-        ({"ids": None}, r"y is None and ids are missing: .*Pass ids=\.\.\., or y"),
-        ({"target": "late"}, r"y is None and target='late' names it"),
-    ],
-)
-def test_writing_without_a_target_needs_ids(tmp_path, arguments, message):
-    with pytest.raises(DataError, match=message):
-        write_dataset(tmp_path / "d.zarr", X, None, **{"ids": IDS, **arguments})
+def test_a_name_needs_a_target(tmp_path):
+    with pytest.raises(DataError, match="y is None and target='late' names it"):
+        write_dataset(tmp_path / "d.zarr", X, target="late")
     assert list(tmp_path.iterdir()) == []
 
 
-def test_ingest_needs_a_target_or_ids():
-    with pytest.raises(
-        IngestError, match=r"target is needed: .*or, where another party has it, ids"
+def test_rows_without_target_and_ids_are_clustered():
+    expected = KMeans(2, random_state=0).fit(X[:, :2]).cluster_centers_
+    for dataset in (
+        write_dataset(MemoryStore(), X[:, :2]),
+        ingest(FRAME[["a", "b"]], MemoryStore()),
     ):
-        ingest(FRAME, MemoryStore(), drop=["id", "kind"])
+        assert dataset.y is dataset.target is dataset.ids is None
+        np.testing.assert_allclose(
+            KMeans(2, random_state=0).fit(dataset).cluster_centers_, expected
+        )
+
+
+@pytest.mark.parametrize("columns", [["id", "a", "kind"], ["id"]])
+def test_a_table_without_a_target_comes_back(columns):
+    table = pd.concat([FRAME.assign(id=FRAME["id"] + end) for end in "ab"], ignore_index=True)
+    dataset = ingest(table[columns], MemoryStore(), chunks=5)
+    pd.testing.assert_frame_equal(dataset.to_frame().compute(), table[columns])
 
 
 def test_a_fit_without_a_target_explains_how_to_join_stores():
