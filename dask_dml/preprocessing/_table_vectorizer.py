@@ -502,7 +502,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         target_means = [means for _, means in _list_target_means(choices)]
         self._fit_encoder(choices, summary)
 
-        _warn_about_unused_data(self._choices)
+        _warn_about_unused_data(choices)
         if _has_names(X) and names is not None:
             self.feature_names_in_ = np.asarray(names, dtype=object)
         elif hasattr(self, "feature_names_in_"):
@@ -605,7 +605,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
 
     def _fit_encoder(self, choices: Sequence[EncoderChoice], summary: TableSummary) -> None:
         """Combine the columns' encoders, and add interactions if rows were sampled for them."""
-        self._set_choices([choice.without_sums() for choice in choices])
+        self._set_choices([choice.for_model() for choice in choices])
         if not self._encoder.encoders:
             reasons = "; ".join(f"{choice.column!r}: {choice.reason}" for choice in choices)
             raise DataError(
@@ -721,9 +721,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
     def _state(self) -> dict[str, Any]:
         state = super()._state()
         if "_encoder" in state:
-            # `_encoder` is not saved, since loading rebuilds it from `_choices` and `_pairs`. The
-            # `unread` messages are cleared because they quote unparsable values from the data.
-            state["_choices"] = [replace(choice, unread="") for choice in self._choices]
+            # `_encoder` is not saved, since loading rebuilds it from `_choices` and `_pairs`.
             state["_pairs"] = state.pop("_encoder").pairs
         return state
 
@@ -731,7 +729,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         pairs = state.pop("_pairs", None)
         super()._restore(state)
         if pairs is not None:
-            self._set_choices(self._choices, pairs)
+            self._set_choices([choice.without_quotes() for choice in self._choices], pairs)
 
 
 def _check_columns(argument: str, names: Iterable[str], columns: Collection[str]) -> None:

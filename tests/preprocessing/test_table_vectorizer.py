@@ -75,7 +75,7 @@ def test_each_column_gets_the_encoding_of_its_type(model):
         "comment": "drop",
     }
     assert "id" in found.loc["order_id", "reason"]
-    assert "always 'EUR'" in found.loc["currency", "reason"]
+    assert "the same value" in found.loc["currency", "reason"]
     assert "free text" in found.loc["comment", "reason"]
     assert found["features"].sum() == len(model[0].get_feature_names_out())
 
@@ -415,7 +415,9 @@ def test_categories_named_other_or_missing_join_the_built_in_ones():
 
 
 def test_a_table_without_features_is_refused_with_reasons():
-    with pytest.raises(DataError, match="'a': always '1'; 'b': no row has a value"):
+    with pytest.raises(
+        DataError, match="'a': every row has the same value; 'b': no row has a value"
+    ):
         TableVectorizer().fit(pd.DataFrame({"a": [1, 1], "b": [None, None]}))
     with pytest.raises(DataError, match="n_samples=1"):
         TableVectorizer().fit(pd.DataFrame({"a": [1]}))
@@ -530,7 +532,7 @@ def test_numbers_stay_numbers_if_later_rows_have_them_as_text():
     fitted = TableVectorizer().fit(table)
     np.testing.assert_allclose(fitted.transform(table.astype(str)), fitted.transform(table))
     texts = pd.DataFrame({"price": [*table["price"].map("{:.3f}".format), "error, see log"]})
-    with pytest.warns(UserWarning, match="'error, see log' cannot be read"):
+    with pytest.warns(UserWarning, match="'price': a value cannot be read"):
         found = np.asarray(TableVectorizer().fit_transform(texts))
     assert np.corrcoef(found[:-1, 0], table["price"])[0, 1] == pytest.approx(1.0)
 
@@ -554,7 +556,7 @@ def test_rows_may_be_what_services_send(orders, model):
 def test_a_column_of_a_file_is_named_by_one_warning(tmp_path):
     cells = [f"{x}.5" for x in range(99)]
     pd.DataFrame({"x": [*cells, "closed"], "n": range(100)}).to_csv(tmp_path / "a.csv")
-    with pytest.warns(UserWarning, match="'x': 'closed' cannot be .* 1 of 100 rows") as caught:
+    with pytest.warns(UserWarning, match="'x': a value cannot be .* 1 of 100 rows") as caught:
         TableVectorizer().fit(tmp_path / "a.csv")
     assert sum("'x'" in str(each.message) for each in caught) == 1
 
@@ -594,6 +596,6 @@ def test_free_text_among_stock_phrases_is_hashed_or_named_by_a_warning(n_stock):
 def test_unparsable_values_are_reported_even_if_their_column_gets_no_indicator(monkeypatch):
     monkeypatch.setattr("dask_dml._tables.encoding.select_encoder._MAX_MISSING_INDICATORS", 0)
     prices = [f"{price:.2f}" for price in np.random.default_rng(0).normal(50, 5, N)]
-    table = pd.DataFrame({"price": [*prices, None, "on request"]})
+    table = pd.DataFrame({"price": [*prices, None, *["on request"] * 40]})
     with pytest.warns(UserWarning, match="on request"):
         TableVectorizer().fit(table)

@@ -21,6 +21,9 @@ from dask_dml._utils.call_site import MAX_WARNING_CHARS, get_call_site, given_wa
 from dask_dml._utils.objects import shorten_reprs, shorten_text, without_keys
 from dask_dml.errors import DataWarning
 
+# Reports and logs are passed around, so they name only values that this many rows share. A rarer
+# one may identify a person.
+MIN_NAMED_ROWS = 33
 _TOPIC = "dml-unread"
 # Maximum number of columns to list in one error.
 _MAX_LISTED_COLUMNS = 20
@@ -72,14 +75,16 @@ def summarize_columns(problems: Mapping[str, str], title: str) -> str:
 def describe_unparsed(n_unread: int, n_rows: int, n_values: int, example: str) -> str:
     """Return a message that says how many rows count as missing because they cannot be parsed.
 
-    ``n_values`` is the number of distinct unparsable values, or 0 if that is unknown.
+    ``n_values`` is the number of distinct unparsable values, or 0 if that is unknown. ``example``
+    is "" if none may be named.
     """
     example = shorten_text(example)
     if n_values == 1:
-        problem = f"{example} cannot be read or has two meanings"
+        problem = f"{example or 'a value'} cannot be read or has two meanings"
     else:
         values = f"{n_values} values" if n_values else "values"
-        problem = f"{values} such as {example} cannot be read or have two meanings"
+        such_as = f" such as {example}" if example else ""
+        problem = f"{values}{such_as} cannot be read or have two meanings"
     verb = "counts" if n_unread == 1 else "count"
     return f"{problem.strip()}, so {n_unread:,} of {n_rows:,} rows {verb} as missing"
 

@@ -156,6 +156,13 @@ class CategoryCounts:
         """Return the number of rows that have one of the names."""
         return int(self.counts[self.locate(names)].sum()) if len(self) else 0
 
+    def keep_common(self, names: Iterable[str], min_rows: int) -> list[str]:
+        """Return those of the names that at least ``min_rows`` rows have."""
+        if not len(self):
+            return []
+        positions = self.locate(names)
+        return list(self.names.take(positions[self.counts[positions] >= min_rows]).to_pylist())
+
     def most_common(self, n_categories: int | None = None) -> dict[str, int]:
         """Return the largest counts by name, in descending order, with ties in order of name."""
         if not len(self):

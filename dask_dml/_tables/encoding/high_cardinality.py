@@ -163,6 +163,8 @@ def fit_target_means(
     kept = included[_select_worth_keeping(sums, smoothing)]
     if for_trees and not is_significant and len(kept) >= _MIN_TESTED:
         kept = kept[:0]  # Trees would split on noise, however far it is shrunk.
+    elif np.isinf(smoothing).all() and not excluded:
+        kept = kept[:0]  # All means equal the prior, as for ids, so no name is needed.
     kept, keys = _sort_by_key(counts, kept)
 
     means = TargetMeans(

@@ -36,6 +36,7 @@ from dask_dml._partitions.values.dtypes import (
     ANY_FORM,
     Column,
     as_text,
+    category_name,
     is_missing_value,
     plain_column,
     read_floats,
@@ -43,6 +44,7 @@ from dask_dml._partitions.values.dtypes import (
 from dask_dml._partitions.values.notation import Notation
 from dask_dml._partitions.values.parse_text import DURATION, ISO, MISSING_MARKS, NumberFormat
 from dask_dml._partitions.values.parse_warnings import (
+    MIN_NAMED_ROWS,
     PartitionFindings,
     describe_columns,
     describe_unparsed,
@@ -95,6 +97,7 @@ class ColumnSchema:
     - ``type``: the type of the values; see `type_of`.
     - ``has_exact_ids``: whether the values were integers that have target means.
     - ``largest_id``: the maximum of numbers that have target means.
+    - ``common``: the one-hot categories that enough rows had for a report to name them.
     """
 
     missing: float
@@ -106,6 +109,7 @@ class ColumnSchema:
     type: str = ""
     has_exact_ids: bool = False
     largest_id: float | None = None
+    common: Sequence[str] = ()
 
 
 def learn_schema(
@@ -150,11 +154,13 @@ def _learn_column(
     n_missing = column.n_missing + n_marked_missing
     n_frequent = column.categories.count_rows(categories) if categories else 0
     n_rare = n_rows - n_missing - n_frequent
+    named = map(category_name, getattr(one_hot, "categories", ()))
     schema = ColumnSchema(
         missing=n_missing / n_rows,
         rare=n_rare / n_rows,
         is_guess=notation.is_guess,
         type=column.type,
+        common=column.categories.keep_common(named, MIN_NAMED_ROWS),
     )
     if isinstance(encoder, NumberEncoder):
         is_duration = encoder.form == DURATION
@@ -249,12 +255,14 @@ class BatchCheck:
         that had some in training too.
         """
         n_rows = sum(n for n, _ in parts)
+        # Whoever sends a few rows, or has asked for errors, needs the value to correct it.
+        min_named_rows = 1 if self.raises or n_rows < MIN_NAMED_ROWS else MIN_NAMED_ROWS
         messages = dict(self.misread)
         is_error = bool(self.misread)
         for name, findings in _group_by_column(parts).items():
             schema = self.schema[name]
-            unparsed_message = _describe_unparsed_values(findings, n_rows)
-            unusable_message = _describe_unusable(findings, n_rows, schema)
+            unparsed_message = _describe_unparsed_values(findings, n_rows, min_named_rows)
+            unusable_message = _describe_unusable(findings, n_rows, schema, min_named_rows)
             # `max` picks a non-empty message, and the same one for any order of the partitions.
             hint = max(finding.hint for finding in findings)
             caveat = max(finding.caveat for finding in findings)
@@ -301,31 +309,35 @@ def _count_values(values: Column, unusable: RowMask) -> Counter[str]:
     )
 
 
-def _most_frequent(findings: Sequence[_ColumnFinding]) -> tuple[str, int]:
+def _most_frequent(findings: Sequence[_ColumnFinding], min_rows: int) -> tuple[str, int]:
     """Return the most frequent invalid value and the number of distinct invalid values.
 
-    The number is 0 if there were too many distinct values to count.
+    The value is "" if fewer than ``min_rows`` rows have it. The number is 0 if there were too many
+    distinct values to count.
     """
     counts: Counter[str] = Counter()
     for finding in findings:
         counts.update(finding.values)
     is_complete = max(len(finding.values) for finding in findings) < _MAX_VALUES
     most_frequent = max(counts, key=lambda value: (counts[value], value))
-    return most_frequent, len(counts) if is_complete else 0
+    example = most_frequent if counts[most_frequent] >= min_rows else ""
+    return example, len(counts) if is_complete else 0
 
 
-def _describe_unparsed_values(findings: Sequence[_ColumnFinding], n_rows: int) -> str:
+def _describe_unparsed_values(
+    findings: Sequence[_ColumnFinding], n_rows: int, min_named_rows: int
+) -> str:
     """Return a message about a column's unparsable numbers or times, or "" if it has none."""
     n_unparsed = sum(finding.n_odd for finding in findings)
     expected = findings[0].expected  # such as "numbers like 4.50"; empty for categories
     if not (n_unparsed and expected):
         return ""
-    example, n_values = _most_frequent(findings)
+    example, n_values = _most_frequent(findings, min_named_rows)
     return f"{describe_unparsed(n_unparsed, n_rows, n_values, example)}; give {expected}"
 
 
 def _describe_unusable(
-    findings: Sequence[_ColumnFinding], n_rows: int, schema: ColumnSchema
+    findings: Sequence[_ColumnFinding], n_rows: int, schema: ColumnSchema, min_named_rows: int
 ) -> str:
     """Return a warning message if no row of a column has a usable value, and otherwise "".
 
@@ -348,11 +360,9 @@ def _describe_unusable(
     if not n_unseen:
         percent = math.ceil(100 * (1 - schema.missing))
         return f"empty in all {n_rows:,} rows, but {percent} % of the training rows had a value"
-    example, _ = _most_frequent(findings)
-    return (
-        f"only unseen categories, such as {shorten_text(example)}, in {n_rows:,} rows; write "
-        "them as in the training data"
-    )
+    example, _ = _most_frequent(findings, min_named_rows)
+    such_as = f", such as {shorten_text(example)}," if example else ""
+    return f"only unseen categories{such_as} in {n_rows:,} rows; write them as in the training data"
 
 
 def _describe_far_times(encoder: Encoder, values: Column) -> str:
@@ -631,9 +641,9 @@ def _describe_unusable_columns(
     messages = {}
     for name, column in schema.items():
         findings = by_column.get(name)
-        if not findings or _describe_unparsed_values(findings, n_rows):
+        if not findings or _describe_unparsed_values(findings, n_rows, MIN_NAMED_ROWS):
             continue
-        if message := _describe_unusable(findings, n_rows, column):
+        if message := _describe_unusable(findings, n_rows, column, MIN_NAMED_ROWS):
             messages[name] = message
     return messages
 

@@ -30,7 +30,7 @@ from dask_dml._partitions.values.dtypes import (
 )
 from dask_dml._partitions.values.nested import NestedSummary
 from dask_dml._partitions.values.parse_text import ISO, MISSING_MARKS, NumberFormat
-from dask_dml._partitions.values.parse_warnings import describe_unparsed
+from dask_dml._partitions.values.parse_warnings import MIN_NAMED_ROWS, describe_unparsed
 from dask_dml._tables.encoding import encoders, high_cardinality
 from dask_dml._tables.encoding.category_counts import CategoryCounts
 from dask_dml._tables.encoding.encoders import MISSING, OTHER, Encoder, NumberEncoder, TimeEncoder
@@ -91,6 +91,12 @@ _MOSTLY_DISTINCT = 0.8
 _MIN_ROW_NUMBERS = 1_000
 _MAX_ROW_NUMBER_STEP = 10
 
+_CONSTANT = "every row has the same value"
+_AMBIGUOUS_DATES = (
+    "its dates have mixed formats, or the order of day and month is ambiguous; convert them with "
+    "pandas.to_datetime(..., format=...)"
+)
+
 CATEGORY_KINDS = ("category", "one-hot", "target", "frequency")
 DATE_KINDS = ("date", "calendar", "trend", "interval")
 NUMBERED_ID = "number+target"
@@ -119,6 +125,8 @@ class EncoderOptions:
 class EncoderChoice:
     """The encoder chosen for a column (None if it is dropped), with a human-readable reason.
 
+    The reason is saved and logged, so it never quotes a column that is dropped.
+
     ``unread`` is a warning message about training values that the encoder ignores, for example
     because they cannot be parsed. It is "" if there are none.
 
@@ -130,7 +138,7 @@ class EncoderChoice:
 
     The last two fields belong to a `HighCardinalityEncoder`, and are kept apart because workers
     need neither. ``table_names`` names the categories of its table, unless they are too many to
-    export. ``target_means`` serves for cross fitting, and is discarded after `fit`.
+    export. ``target_means`` serves for cross fitting.
     """
 
     column: str
@@ -148,9 +156,20 @@ class EncoderChoice:
         """The choice itself, and the one that is added to it, if any."""
         return [self] if self.added is None else [self, self.added]
 
-    def without_sums(self) -> EncoderChoice:
-        """Return a copy without the ``target_means``, which only cross fitting needs."""
-        return replace(self, target_means=None, added=self.added and self.added.without_sums())
+    def for_model(self) -> EncoderChoice:
+        """Return a copy without ``target_means`` and ``unread``, which only `fit` needs."""
+        added = self.added and self.added.for_model()
+        return replace(self, target_means=None, unread="", added=added)
+
+    def without_quotes(self) -> EncoderChoice:
+        """Remove the value that versions up to 0.3 quoted in the reason for dropping a column."""
+        if self.encoder is not None:
+            return self
+        if self.reason.startswith("always "):
+            return replace(self, reason=_CONSTANT)
+        if self.reason.startswith("dates like "):
+            return replace(self, reason=_AMBIGUOUS_DATES)
+        return replace(self, reason=self.reason.partition(", such as ")[0])
 
 
 def choose_encoders(table: TableSummary, options: EncoderOptions) -> list[EncoderChoice]:
@@ -261,7 +280,7 @@ def _try_times(name: str, table: TableSummary, options: EncoderOptions) -> Encod
     # No single format fits. Dates are then usable only as categories, if there are few.
     is_mostly_dates = 2 * column.text.times.total() > _count_given(column, table.n_rows)
     if is_mostly_dates and len(column.categories) > FEW_NUMBERS and name not in options.encodings:
-        return _leave_out(name, _describe_ambiguous_dates(column))
+        return _leave_out(name, _AMBIGUOUS_DATES)
     return None
 
 
@@ -283,8 +302,7 @@ def _try_numbers(name: str, table: TableSummary, options: EncoderOptions) -> Enc
     # A missing value makes pandas store integer ids as floats.
     may_be_integers = column.type not in ("float", "single") or column.n_missing > 0
     if may_be_integers and not is_requested and resembles_row_numbers(name, form, table):
-        reason = f"an id: every row has its own integer, such as {numbers.minimum:.0f}"
-        return _leave_out(name, reason)
+        return _leave_out(name, "an id: every row has its own integer")
     return _choose_number(name, table, options, numbers=numbers, form=form, unread=unread)
 
 
@@ -303,18 +321,6 @@ def _choose_vector(
         is_plain=options.for_trees,
     )
     return EncoderChoice(name, encoder, _reason(encoder.expected, {"missing": n_missing}))
-
-
-def _describe_ambiguous_dates(column: ColumnSummary) -> str:
-    """Explain why a column of dates is left out, with an ambiguous example if there is one."""
-    (most_common,) = column.categories.most_common(1)
-    examples = column.text.examples.values()
-    ambiguous = (text for text in examples if parse_text.parse_time(text, ISO) is None)
-    example = next(ambiguous, most_common)
-    return (
-        f"dates like {example!r} have mixed formats, or the order of day and month is "
-        "ambiguous; convert them with pandas.to_datetime(..., format=...)"
-    )
 
 
 def resembles_row_numbers(name: str, form: NumberFormat, table: TableSummary) -> bool:
@@ -409,10 +415,10 @@ def _describe_unparsed(
         return None
 
     counts = categories.counts[is_given][is_unread]
-    most_frequent = unread_values.filter(counts == counts.max(initial=0))
-    example = compute.min(most_frequent).as_py() or ""
+    most_frequent = unread_values.filter(counts == counts.max(initial=MIN_NAMED_ROWS))
+    example = repr(compute.min(most_frequent).as_py()) if len(most_frequent) else ""
     n_values = 0 if categories.n_uncounted else len(unread_values)  # 0 means unknown.
-    return describe_unparsed(n_given - n_read, table.n_rows, n_values, repr(example))
+    return describe_unparsed(n_given - n_read, table.n_rows, n_values, example)
 
 
 def _reason(first: str, others: Mapping[str, int]) -> str:
@@ -436,7 +442,7 @@ def _choose_time(
     n_missing = table.n_rows - days.n_finite
     first_date = str(np.datetime64(int(np.floor(days.minimum)), "D"))
     if days.minimum == days.maximum:
-        return _leave_out(name, f"always {first_date}")
+        return _leave_out(name, _CONSTANT)
 
     periods = _split_into_periods(days, options) if options.splines else []
     training = TrainingPeriod.of_rows(days.minimum, days.maximum, days.n_finite)
@@ -715,11 +721,10 @@ def _choose_categories(name: str, table: TableSummary, options: EncoderOptions) 
     n_missing = column.n_missing
     n_known = n_rows - n_missing
     counts = column.categories
-    top_counts = counts.most_common(options.max_categories)
-    example = next(iter(top_counts), "")
     if counts.n_distinct == 1 and not n_missing:
-        return _leave_out(name, f"always {example!r}")
+        return _leave_out(name, _CONSTANT)
 
+    top_counts = counts.most_common(options.max_categories)
     frequent = _select_frequent(top_counts, options.min_frequency)
     n_rare_rows = n_known - sum(frequent.values())
     cardinality = _Cardinality(
@@ -736,7 +741,7 @@ def _choose_categories(name: str, table: TableSummary, options: EncoderOptions) 
     if options.text == "hash" and (has_free_text or is_mostly_words):
         return _hash_words(name)
     if kind is None and cardinality.is_nearly_unique and not column.is_categorical:
-        reason = f"an id: nearly every row has its own value, such as {example!r}"
+        reason = "an id: nearly every row has its own value"
         if has_words:
             reason = "free text; text='hash' turns its words into features"
         return EncoderChoice(name, encoder=None, reason=reason, has_many_strings=True)
@@ -854,7 +859,7 @@ def _choose_statistic(
 
     about = "about " if counts.n_uncounted else ""
     reason = f"{about}{counts.n_distinct:,} categories, encoded by their {encoder.kind}"
-    # `fit_target_means` leaves the table for trees empty if the means differ only by chance.
+    # `fit_target_means` may leave the table empty if the means differ only by chance.
     are_means_equal = has_target and len(lookup.keys) == 0
     if are_means_equal:
         reason += ", which is the same for all, since they differ by no more than chance"

@@ -69,6 +69,7 @@ class CsvOptions:
       the column's values are ambiguous.
     - ``known_times``: likewise, the format of each column of dates.
     - ``warns``: whether to warn of columns that are mostly, but not entirely, numbers or dates.
+    - ``quotes_values``: whether that warning explains each column with examples.
     - ``partition_bytes``: the size of a partition in memory. This also applies to Parquet files.
     """
 
@@ -82,6 +83,7 @@ class CsvOptions:
     known_decimals: Mapping[str, str] = field(default_factory=dict, compare=False)
     known_times: Mapping[str, str] = field(default_factory=dict, compare=False)
     warns: bool = field(default=True, compare=False)
+    quotes_values: bool = field(default=True, compare=False)
     partition_bytes: int | None = field(default=None, compare=False)
 
     def __post_init__(self) -> None:

@@ -243,6 +243,7 @@ def open_for_model(model: object, source: object, row_filter: RowFilter = ALL_RO
     """Open files for a fitted model, parsing them in the same way as its training data."""
     file_format, files = list_files(source, given=None, row_filter=row_filter)
     options = get_csv_options(model) if file_format == "csv" else CsvOptions()
+    options = replace(options, quotes_values=False)  # The model may not even use those columns.
     return open_tables(file_format, files, options, row_filter=row_filter)
 
 
@@ -562,6 +563,8 @@ def _choose_csv_types(
             summaries[name] += _summarize_folders(lacking, name, options.missing)
     are_commas_separators = all(head.sep == "," for head in scan.heads)
     types, doubts = choose_types(summaries, options, are_commas_separators)
+    if not options.quotes_values:
+        doubts = dict.fromkeys(doubts, "it resembles numbers or dates; read_frame tells why")
     if doubts and options.warns:
         title = (
             f"{shorten_text(describe_files(files))}: some columns stay text. Where that is right, "

@@ -51,7 +51,7 @@ def test_partitions_are_counted_together(fitted, table, heard):
     lazy = fitted.transform(dd.from_pandas(table, npartitions=10))
     lazy.compute()
     (message,) = heard()
-    assert "'amount': 'closed' cannot be read" in message
+    assert "'amount': a value cannot be read" in message
     assert "12 of 600 rows count as missing; give numbers like" in message
     assert "10 of 600 rows count as missing; give times like" in message
     lazy.compute()  # a second pass is no news

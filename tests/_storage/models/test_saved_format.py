@@ -20,6 +20,8 @@ from dask_dml.errors import DataWarning
 OPTIONAL_KEYS = {
     "counterparts",
     "largest_id",
+    "common",
+    "common/tuple",
     "bounds",
     "bounds/tuple",
     "encoding",

@@ -171,14 +171,12 @@ def test_one_warning_names_all_columns_that_are_empty_or_unseen(plans, for_trees
     fitted = TableVectorizer(for_trees=for_trees).fit(plans)
     batch = plans.assign(plan=plans["plan"].str.upper(), age=np.nan, day="?")
     batch = dd.from_pandas(batch, n_partitions) if n_partitions else batch
-    with pytest.warns(
-        UserWarning, match="'plan': only unseen categories, such as 'PLUS'"
-    ) as caught:
+    with pytest.warns(UserWarning, match="'plan': only unseen categories in 60 rows") as caught:
         dask.compute(fitted.transform(batch))
     (warning,) = caught
     assert "'age': empty in all 60 rows" in str(warning.message)
     assert "'day': empty in all 60 rows" in str(warning.message)
-    with pytest.raises(DataError, match=r"(?s)on_mismatch='warn'.*'plan'.*'age'.*'day'"):
+    with pytest.raises(DataError, match=r"(?s)on_mismatch='warn'.*'plan'.*'PLUS'.*'age'.*'day'"):
         fitted.set_params(on_mismatch="raise").transform(batch)
 
 

@@ -43,14 +43,14 @@ def test_one_warning_counts_what_all_workers_cannot_read(client):
     table = pd.DataFrame({"x": np.random.default_rng(0).normal(size=N)})
     fitted = TableVectorizer().fit(table)
     late = table.astype("str")
-    late.iloc[::90, 0] = "high"
+    late.iloc[::20, 0] = "high"
     late.iloc[5, 0] = "n/v"
     lazy = fitted.transform(dd.from_pandas(late, npartitions=6))
     with pytest.warns(UserWarning, match="cannot be read") as caught:
         lazy.compute()
     (warning,) = caught
     assert "'x': 2 values such as 'high'" in str(warning.message)
-    assert "11 of 900 rows" in str(warning.message)
+    assert "46 of 900 rows" in str(warning.message)
     assert warning.filename == __file__
 
 

@@ -20,6 +20,7 @@ from sklearn.pipeline import make_pipeline
 from sklearn.tree import DecisionTreeRegressor
 from support.clusters import DEADLINE_S, wait_until
 from support.jobs import start_threaded_cluster, wait_for_line
+from support.markers import DROPPED, find_markers, make_marked_table
 from support.networks import nn, require_torch
 
 import dask_dml as dml
@@ -30,6 +31,7 @@ from dask_dml._jobs.outbox import Outbox
 from dask_dml.errors import (
     ClusterError,
     DataError,
+    DataWarning,
     FaultWarning,
     FitError,
     IncompatibleError,
@@ -370,3 +372,15 @@ def test_a_job_whose_cluster_is_closed_is_lost_aloud(output, caplog):
         again = submit_endless(output)
         assert again.status == "running"
         again.cancel()
+
+
+@pytest.mark.parametrize("is_search", [False, True])
+def test_no_file_or_log_quotes_an_unused_column(is_search, threaded, output):
+    table = make_marked_table()
+    model = make_pipeline(TableVectorizer(encodings=DROPPED), LogisticRegression())
+    if is_search:
+        model = GridSearchCV(model, {"logisticregression__C": [0.1, 1.0]}, cv=2)
+    with pytest.warns(DataWarning):
+        dml.submit(model, table.drop(columns="ill"), table["ill"], output=output).result(DEADLINE_S)
+    assert "column 'email': left out" in (output / "log.txt").read_text()
+    assert find_markers(output) == {}
