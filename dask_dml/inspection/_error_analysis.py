@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 
 from dask_dml._engine.sums import Collected
 from dask_dml._html.formats import format_number
+from dask_dml._partitions.values.parse_warnings import MIN_NAMED_ROWS
 from dask_dml._utils.arrays import locate_largest
 from dask_dml._utils.typing import Array
 from dask_dml.inspection._group_errors import average_terms, compare_outputs, detect_biased_groups
@@ -168,7 +169,10 @@ def describe_metrics(
     outputs: Outputs,
     target: str,
 ) -> dict[str, Any]:
-    """Return the report's section on metrics, under the keys that `report.html` reads."""
+    """Return the report's section on metrics, under the keys that `report.html` reads.
+
+    "common" is not shown: it lists the one-hot features that may be named.
+    """
     metrics, baseline_description = _compare_with_baseline(totals, constant, outputs)
     ordered = _put_main_metric_first(metrics, totals, outputs)
     loss_name, is_worse = _compare_losses(metrics, outputs)
@@ -192,7 +196,15 @@ def describe_metrics(
         "median": median,
         "rows": totals["n_rows"],
         "missing": overview["missing"],
-        "unknown": unknown.most_common(),
+        "unknown": [
+            (label if n_rows >= MIN_NAMED_ROWS else None, n_rows)
+            for label, n_rows in unknown.most_common()
+        ],
+        "common": [
+            f"{column}={category}"
+            for column, sums in overview.get("groups", {}).items()
+            for category in sums.index[sums["rows"] >= MIN_NAMED_ROWS]
+        ],
         "uncompared": overview["uncompared"],
         "loss": loss_name,
         "is_worse": is_worse,
@@ -331,8 +343,23 @@ def _summarize(metrics: list[_MetricRow], baseline: str, n_rows: int, outputs: O
 # -- error analysis -----------------------------------------------------------------------------
 
 
+def merge_bins(counts: Array, min_rows: int, n_groups: float = np.inf) -> list[int]:
+    """Return the first bin of up to ``n_groups`` groups of neighbors, each with enough rows."""
+    ends = np.cumsum(counts)
+    group_rows = max(ends[-1] / n_groups, min_rows)
+    starts = [0]
+    last = int(np.searchsorted(ends, group_rows))
+    while last < len(ends) and ends[-1] - ends[last] >= min_rows:
+        starts.append(last + 1)
+        last = int(np.searchsorted(ends, ends[last] + group_rows))
+    return starts
+
+
 def _average_by_period(by_hour: pd.DataFrame, outputs: Outputs) -> dict[str, Any]:
-    """Return the mean prediction and mean target per hour, day or longer period."""
+    """Return the mean prediction and mean target per hour, day or longer period.
+
+    A period with too few rows to be named is merged with its neighbors.
+    """
     dated = by_hour[by_hour.index.notna()]
     hours = pd.DatetimeIndex(dated.index)
     if not len(hours):
@@ -344,6 +371,10 @@ def _average_by_period(by_hour: pd.DataFrame, outputs: Outputs) -> dict[str, Any
         if n_days / length_days <= _MAX_PERIODS
     )
     sums = dated.groupby(hours.to_period(frequency).start_time).sum()
+    starts = merge_bins(sums["rows"].to_numpy(), MIN_NAMED_ROWS)
+    if len(starts) < 2:
+        return {"period": ""}
+    sums = pd.DataFrame(np.add.reduceat(sums.to_numpy(), starts), sums.index[starts], sums.columns)
     start_days = pd.DatetimeIndex(sums.index).to_numpy("M8[h]").astype(np.int64) / 24  # since 1970
     means = average_terms(sums, outputs)
     return {

@@ -54,6 +54,7 @@ from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.inspection._error_analysis import analyze_predictions, has_one_target
 from dask_dml.inspection._group_errors import compute_terms
+from dask_dml.inspection._named_values import find_unused_columns
 from dask_dml.metrics._evaluate import (
     compute_scores,
     flatten_labels,
@@ -108,6 +109,7 @@ class FittedSteps:
         # If the first step is a `TableVectorizer`, its encoders know how to parse each text column.
         table_encoder = getattr(first_step, "_encoder", None)
         self._encoders = getattr(table_encoder, "columns", {})
+        self.unused_columns = find_unused_columns(model)
 
     def select_columns(self, columns: Iterable[Any]) -> list[Any]:
         """Return the columns that the model was fitted on, leaving out extras such as the target.
@@ -499,7 +501,7 @@ def sum_by_columns(
             if not by_hour:
                 hours, codes = np.unique(datetimes.astype("M8[h]"), return_inverse=True)
                 by_hour[str(name)] = GroupSums(_sum_by_code(terms, codes, hours))
-        elif name in fitted_columns:
+        elif name in fitted_columns and str(name) not in steps.unused_columns:
             sums = _sum_by_category(column, terms)
             # The extra row is for missing values.
             by_category[str(name)] = GroupSums(sums, max_rows=_MAX_CATEGORIES + 1)

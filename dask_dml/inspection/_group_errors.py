@@ -15,6 +15,7 @@ import pandas as pd
 from numpy.typing import NDArray
 from scipy.special import betainc, gammainc, gammaincc, ndtr
 
+from dask_dml._partitions.values.parse_warnings import MIN_NAMED_ROWS
 from dask_dml._utils.typing import Array
 from dask_dml.inspection._effects import SIGNIFICANCE
 from dask_dml.metrics._outputs import Outputs, compute_class_indices
@@ -25,8 +26,6 @@ _MAX_GROUPS = 12
 # A difference must be at least as unlikely as four standard errors, however few groups there are.
 # This leaves some room for the estimation error that every fitted model has.
 _MAX_P_VALUE = float(ndtr(-4.0))
-# A group with fewer rows than this is not tested, because its dispersion is unreliable.
-_MIN_GROUP_ROWS = 33
 _ROUNDING_ERROR = 1e-7  # relative, as in float32
 # A quantile may miss the most frequent target by this fraction of the distance to the others.
 _MODE_TOLERANCE = 0.02
@@ -183,8 +182,9 @@ def detect_biased_groups(groups: dict[str, pd.DataFrame], outputs: Outputs) -> d
 
     ``groups`` maps each column to the sums of `compute_terms` by category.
     """
+    # A smaller group must not be named, and its dispersion would be unreliable too.
     tested = {
-        column: sums[(sums["rows"] >= _MIN_GROUP_ROWS) & (sums["weight"] > 0.0)]
+        column: sums[(sums["rows"] >= MIN_NAMED_ROWS) & (sums["weight"] > 0.0)]
         for column, sums in groups.items()
         if len(sums) > 1
     }
@@ -201,7 +201,6 @@ def detect_biased_groups(groups: dict[str, pd.DataFrame], outputs: Outputs) -> d
         "columns": list(tested),
         "worst": biased[:_MAX_GROUPS],
         "count": len(biased),
-        "fewest": _MIN_GROUP_ROWS,
     }
 
 

@@ -21,6 +21,7 @@ from sklearn.utils.validation import has_fit_parameter
 from dask_dml._compat.sklearn import safe_indexing
 from dask_dml._monitoring.stages import report_stage
 from dask_dml._partitions.values.dtypes import category_name, factorize
+from dask_dml._partitions.values.parse_warnings import MIN_NAMED_ROWS
 from dask_dml._utils.arrays import locate_largest
 from dask_dml._utils.typing import Array
 from dask_dml.errors import IncompatibleError
@@ -50,9 +51,7 @@ _MIN_IMPORTANCE_FRACTION = 0.01
 # A partial dependence plot shows up to `_MAX_POINTS` grid points or `_MAX_CATEGORIES` categories.
 _MAX_POINTS = 12
 _MAX_CATEGORIES = 8
-# To choose which categories to plot, `_select_strongest` considers at most `_MAX_CANDIDATES`
-# categories, and makes at most `_SCREENING_ROWS` predictions in total.
-_MAX_CANDIDATES = 1_000
+# To choose which categories to plot, `_select_strongest` makes at most this many predictions.
 _SCREENING_ROWS = 6_000
 # Error bands come from `_N_FITS` bootstrap fits, or from `_N_DRAWS` random sets of coefficients.
 _N_FITS = 20
@@ -260,8 +259,8 @@ class _Grid(NamedTuple):
     """The points at which one partial dependence curve is evaluated.
 
     ``at`` holds the grid values. ``columns[i]`` is the input column with every row set to
-    ``at[i]``. For a datetime column, ``part`` names the component that is varied: "hour", "weekday"
-    or "date". For other columns it is "".
+    ``at[i]``, or to numbers with that mean. For a datetime column, ``part`` names the component
+    that is varied: "hour", "weekday" or "date". For other columns it is "".
     """
 
     kind: Literal["number", "categorical", "date"]
@@ -275,7 +274,7 @@ def _build_grids(steps: FittedSteps, sample: EvaluationSample, name: Any) -> Ite
     """Yield the partial dependence grids for the column ``name``.
 
     Most columns have one grid. A datetime column has up to three: hour, weekday and date. Free text
-    and constant columns have none.
+    and constant columns have none. Each point stands for at least `MIN_NAMED_ROWS` rows.
     """
     column = sample.table[name]
     averaged_rows = column[:_EFFECT_ROWS]
@@ -287,21 +286,19 @@ def _build_grids(steps: FittedSteps, sample: EvaluationSample, name: Any) -> Ite
     numbers = steps.read_numbers(column)
 
     def repeat_values(rows: NDArray[np.intp]) -> list[pd.Series[Any]]:
-        """For each of ``rows``, return a constant column with that row's value."""
-        return [column.take(np.full(len(averaged_rows), row)) for row in rows]
+        """For each entry of ``rows``, return a column that repeats the values of those rows."""
+        return [column.take(np.resize(each, len(averaged_rows))) for each in rows]
 
     if numbers is not None and len(categories) > _MAX_CATEGORIES:
         rows = _select_grid_rows(numbers)
         if len(rows) > 1:
-            yield _Grid("number", part="", at=numbers[rows].tolist(), columns=repeat_values(rows))
-        return
-    is_free_text = len(categories) > max(len(column) // 2, _MAX_CATEGORIES)
-    if is_free_text:
+            at = numbers[rows].mean(axis=1).tolist()
+            yield _Grid("number", part="", at=at, columns=repeat_values(rows))
         return
 
     # What remains are categories, and numbers with so few values that we treat them as such.
     distinct_codes, first_rows, counts = np.unique(codes, return_index=True, return_counts=True)
-    shown = locate_largest(counts, _MAX_CANDIDATES)
+    shown = locate_largest(counts, int(np.count_nonzero(counts >= MIN_NAMED_ROWS)))
     if len(shown) > _MAX_CATEGORIES:
         strongest = _select_strongest(
             steps, sample, name, rows=first_rows[shown], counts=counts[shown]
@@ -321,23 +318,27 @@ def _build_grids(steps: FittedSteps, sample: EvaluationSample, name: Any) -> Ite
 
 
 def _select_grid_rows(numbers: Array) -> NDArray[np.intp]:
-    """Choose the points of a partial dependence plot, and return their indices in ``numbers``.
+    """Choose the points of a partial dependence plot, and return a row of indices for each.
 
+    A point is a run of neighboring ``numbers``, since a single one may be a person's id.
     The points are distinct, and ascend from the 2nd to the 98th percentile. Half of them are
     quantiles, to cover the dense regions, and the others are about evenly spaced.
     """
     order = np.argsort(numbers)
     order = order[np.isfinite(numbers[order])]
     n_finite = len(order)
+    if n_finite < 2 * MIN_NAMED_ROWS:
+        return np.empty((0, MIN_NAMED_ROWS), np.intp)
     ascending = numbers[order]
     n_points = _MAX_POINTS // 2
     quantile_ranks = np.linspace(0.02 * n_finite, 0.98 * (n_finite - 1), n_points).astype(int)
     low, high = ascending[quantile_ranks[[0, -1]]]
     even_ranks = np.searchsorted(ascending, np.linspace(low, high, n_points))
-    ranks = np.minimum(np.concatenate([quantile_ranks, even_ranks]), n_finite - 1)
-    _, first_of_each_value = np.unique(ascending[ranks], return_index=True)
-    distinct_ranks = ranks[first_of_each_value]
-    return np.asarray(order[distinct_ranks])
+    values = np.unique(ascending[np.minimum([*quantile_ranks, *even_ranks], n_finite - 1)])
+    # A run is centered among the rows of its value, so a frequent value is not mixed with others.
+    centers = (ascending.searchsorted(values) + ascending.searchsorted(values, side="right")) // 2
+    starts = np.unique(np.clip(centers - MIN_NAMED_ROWS // 2, 0, n_finite - MIN_NAMED_ROWS))
+    return np.asarray(order[starts[:, None] + np.arange(MIN_NAMED_ROWS)])
 
 
 def _select_strongest(

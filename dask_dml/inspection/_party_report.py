@@ -33,6 +33,7 @@ from dask_dml.inspection._error_analysis import (
     count_confusions,
     describe_metrics,
     has_one_target,
+    merge_bins,
     predict_constant,
 )
 from dask_dml.inspection._evaluation_pass import (
@@ -154,18 +155,6 @@ def _tabulate_parties(by_party: Mapping[str, Totals], outputs: Outputs) -> dict[
     }
 
 
-def _merge_bins(counts: Array, n_groups: int) -> list[int]:
-    """Return the first bin of up to ``n_groups`` groups of neighbors, each with enough rows."""
-    ends = np.cumsum(counts)
-    group_rows = max(ends[-1] / n_groups, MIN_GROUP_ROWS)
-    starts = [0]
-    last = int(np.searchsorted(ends, group_rows))
-    while last < len(ends) and ends[-1] - ends[last] >= MIN_GROUP_ROWS:
-        starts.append(last + 1)
-        last = int(np.searchsorted(ends, ends[last] + group_rows))
-    return starts
-
-
 def _count_thresholds(
     scores: PartyScores, outputs: Outputs, grid: ScoreGrid
 ) -> tuple[dict[str, Array], dict[str, Array]]:
@@ -175,13 +164,12 @@ def _count_thresholds(
     if outputs.has_probabilities:
         predicted = expit(predicted)
     n_rows, n_positive, weight, positive_weight = table.weights[::-1].T
-    starts = np.array(_merge_bins(n_rows, _N_THRESHOLDS))
+    starts = np.array(merge_bins(n_rows, MIN_GROUP_ROWS, _N_THRESHOLDS))
     by_threshold = np.add.reduceat([weight, positive_weight], starts, axis=1)
     # The first threshold flags all rows, and the others lie between two groups.
     between = (predicted[starts[1:] - 1] + predicted[starts[1:]]) / 2
-    by_decile = np.add.reduceat(
-        [n_rows, n_rows * predicted, n_positive], _merge_bins(n_rows, _N_CALIBRATION_POINTS), axis=1
-    )
+    deciles = merge_bins(n_rows, MIN_GROUP_ROWS, _N_CALIBRATION_POINTS)
+    by_decile = np.add.reduceat([n_rows, n_rows * predicted, n_positive], deciles, axis=1)
     counts = {"by_threshold": np.pad(by_threshold, [(0, 0), (1, 0)]), "by_decile": by_decile}
     return {"thresholds": np.append(np.floor(predicted[0]), between)}, counts
 

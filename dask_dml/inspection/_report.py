@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import os
 import time
+from collections.abc import Iterator
 from dataclasses import dataclass
+from itertools import compress, islice
 from typing import Any
 
 import numpy as np
@@ -15,17 +17,19 @@ from dask_dml._compat.stdlib import filtering_warnings
 from dask_dml._fit_wrapper import near_workers
 from dask_dml._html.rendering import render
 from dask_dml._inputs.containers import container_of
-from dask_dml._inputs.raw_input import match_dataset
+from dask_dml._inputs.raw_input import match_dataset, read_like_training
 from dask_dml._inputs.rows import get_parties, open_rows
 from dask_dml._monitoring.dashboard import Board
 from dask_dml._monitoring.stages import track_call
 from dask_dml._numerics.matrix.operations import as_dense
 from dask_dml._partitions.values.names import default_names
+from dask_dml._partitions.values.parse_warnings import MIN_NAMED_ROWS
 from dask_dml._utils.display import plain_json
 from dask_dml._utils.version import __version__
 from dask_dml.errors import DataError
-from dask_dml.inspection._evaluation_pass import FittedSteps, run_test_pass
+from dask_dml.inspection._evaluation_pass import EvaluationSample, FittedSteps, run_test_pass
 from dask_dml.inspection._importance import compute_feature_importance
+from dask_dml.inspection._named_values import FeatureScreen, mark_common_features
 from dask_dml.inspection._party_report import analyze_at_parties
 from dask_dml.metrics._labels import Label
 from dask_dml.metrics._nested_models import iter_layers, split_model
@@ -60,6 +64,9 @@ def write_report(
 
     A quantile regressor is judged by its pinball loss and its coverage, and a classifier with a
     decision threshold of its own is judged at that threshold.
+
+    The report names a value, such as a category or a word, only if at least 33 rows share it. A
+    column of customers thus shows its importance, but not the single customers.
 
     Parameters
     ----------
@@ -129,19 +136,22 @@ def write_report(
         "chosen": {key: str(value) for key, value in getattr(model, "best_params_", {}).items()},
         **_describe_predictions(steps.outputs),
         "has_class_weights": steps.outputs.has_class_weights,
-        "features": _select_top_features(steps),
+        "fewest": MIN_NAMED_ROWS,
         "version": __version__,
     }
+    common = []
     if X is not None:
         target_name = y if isinstance(y, str) else getattr(y, "name", None)
         if y is None and (dataset := container_of(X).dataset) is not None:
             target_name = dataset.target
         subject = _Subject(model, str(target_name) if target_name else None, n_fitted, pos_label)
         report["results"] = _test_model(subject, X, y, sample_weight)
+        common = report["results"].pop("common")
         if target_name and not title:
             title = f"Predictions of {target_name}"
     elif y is not None:
         raise DataError("write_report got y without X: pass the test set as X too")
+    report["features"] = _select_top_features(steps, FeatureScreen.of(model, common))
     report["title"] = title or f"Report on {model_name}"
     data = plain_json({"now_s": time.time(), "fits": board.fits(None), "report": report})
     with atomic_path(path) as temporary:
@@ -203,10 +213,22 @@ def _analyze_test_set(
     # `run_test_pass` has already warned about the data, and warnings from the bootstrap refits
     # behind the error bands say nothing about the user's model.
     with filtering_warnings("ignore"):
-        importance = compute_feature_importance(
-            FittedSteps(subject.model, subject.pos_label), sample, subject.n_fitted
-        )
+        steps = FittedSteps(subject.model, subject.pos_label)
+        importance = compute_feature_importance(steps, sample, subject.n_fitted)
+        if FeatureScreen.of(subject.model).values:
+            results["common"] += _list_common_features(steps, sample)
     return results | {"drivers": importance}
+
+
+def _list_common_features(steps: FittedSteps, sample: EvaluationSample) -> list[str]:
+    """Return the features that enough sampled rows have. These may be words or interactions."""
+    names = _get_feature_names(steps)
+    if names is None or not any(hasattr(steps.last, name) for name in _ATTRIBUTES):
+        return []
+    encoded = read_like_training(steps.last, steps.encode(sample.rebuild(sample.table)))
+    is_common = mark_common_features(encoded)
+    # Trees name a store's columns, and not their one-hot features.
+    return list(compress(map(str, names), is_common)) if len(names) == len(is_common) else []
 
 
 def _get_feature_names(steps: FittedSteps) -> Any:
@@ -223,10 +245,10 @@ def _get_feature_names(steps: FittedSteps) -> Any:
     return names
 
 
-def _select_top_features(steps: FittedSteps) -> dict[str, Any] | None:
+def _select_top_features(steps: FittedSteps, screen: FeatureScreen) -> dict[str, Any] | None:
     """Return the largest coefficients or importances, with the names of their features.
 
-    Returns None if the model has neither.
+    Returns None if the model has neither. Features that name a rare value are left out.
     """
     model = steps.last
     attribute = next((name for name in _ATTRIBUTES if hasattr(model, name)), None)
@@ -242,15 +264,18 @@ def _select_top_features(steps: FittedSteps) -> dict[str, Any] | None:
     if names is None or len(names) != weights.shape[1]:
         names = default_names(weights.shape[1])
     labels = getattr(model, "classes_", np.arange(len(weights)))
-    return {"title": title, "kind": value_heading, "values": _list_largest(weights, names, labels)}
 
+    def iter_largest() -> Iterator[tuple[str, float]]:
+        for position in np.argsort(-np.abs(weights), axis=None):
+            row, column = divmod(position, len(names))
+            name = str(names[column])
+            if screen.allows(name):
+                label = name if len(weights) == 1 else f"{labels[row]}: {name}"
+                yield label, float(weights[row, column])
 
-def _list_largest(weights: Any, names: Any, labels: Any) -> list[tuple[str, float]]:
-    """Name the weights of largest magnitude. Their rows have ``labels``, and columns ``names``."""
-    order = np.argsort(-np.abs(weights), axis=None)[:_MAX_FEATURES]
-    values = []
-    for position in order:
-        row, column = np.unravel_index(position, weights.shape)
-        name = str(names[column]) if len(weights) == 1 else f"{labels[row]}: {names[column]}"
-        values.append((name, float(weights[row, column])))
-    return values
+    return {
+        "title": title,
+        "kind": value_heading,
+        "values": list(islice(iter_largest(), _MAX_FEATURES)),
+        "is_screened": bool(screen.values),
+    }

@@ -329,7 +329,7 @@ def test_large_numbers_have_no_exponent(table, report):
 
 def test_effects_show_a_rare_category_that_matters_most(report):
     names = np.repeat([f"stop {i}" for i in range(30)], 100).astype(object)
-    names[:15] = "Central"
+    names[:40] = "Central"
     X = pd.DataFrame({"station": names})
     y = np.where(names == "Central", 9_000.0, 1_000.0)
     model = make_pipeline(TableVectorizer(), LinearRegression()).fit(X, y)
