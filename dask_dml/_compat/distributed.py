@@ -77,7 +77,8 @@ with internals_of("distributed"):
         worker_state_machine.WorkerState, "_next_ready_task", "_resource_restrictions_satisfied"
     )
     require_attributes(SpecCluster, "_correct_state_internal")
-    require_attributes(Worker, "_instances")
+    for _process in (Client, Scheduler, Worker):
+        require_attributes(_process, "_instances")
 
 
 # The imported names that other modules take from here.
@@ -686,6 +687,18 @@ def get_local_worker() -> Worker | None:
     except ValueError:
         closed = Status.closing, Status.closed, Status.failed
         return next((each for each in list(Worker._instances) if each.status not in closed), None)
+
+
+def is_worker_process() -> bool:
+    """Whether this process hosts a worker, and is not the one that has started the cluster."""
+    return get_local_worker() is not None and not Scheduler._instances
+
+
+def is_any_client_current() -> bool:
+    """Whether any thread has a default client. `Client.as_current` sets one for a single thread."""
+    is_configured = dask.config.get("scheduler", None) == "dask.distributed"
+    # Dask leaves its setting behind if two clients are closed in the order of their creation.
+    return is_configured and any(each.status != "closed" for each in list(Client._instances))
 
 
 def keep_nanny_running(nanny: Nanny) -> None:

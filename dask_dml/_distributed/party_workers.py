@@ -30,6 +30,7 @@ from dask_dml._partitions.blocks.parties.sealed import PartyGraph
 from dask_dml._storage.parties.join import PartyReader
 from dask_dml._storage.zarr.dataset import Dataset, lock_dataset, open_party_dataset
 from dask_dml._storage.zarr.locations import is_process_local, resolve_location
+from dask_dml._storage.zarr.owned_store import in_memory_error
 from dask_dml._utils.packing import as_layered, packed_import
 from dask_dml._utils.party_names import party_worker_addresses
 from dask_dml._utils.paths import without_secrets
@@ -100,10 +101,7 @@ class PartyWorkers(PartyReader):
     def open(self, party: str, store: Any, storage_options: Mapping[str, Any] | None) -> Dataset:
         """Check that all of a party's workers see the same dataset, and return it locked."""
         if not isinstance(store, str) and is_process_local(resolve_location(store).store):
-            raise StoreError(
-                f"the store of party {party!r} is in the memory of this process, {store}, where "
-                f"its workers cannot read it: pass a path or URL that they can reach"
-            )
+            raise in_memory_error(party, store)
         opened = {}
         store_name = without_secrets(store)
         results = self._run_on(party, open_party_dataset, party, store, storage_options)

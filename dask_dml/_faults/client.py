@@ -26,8 +26,10 @@ from dask_dml._compat.distributed import (
     call_scheduler,
     client_of,
     in_loop,
+    is_any_client_current,
     is_connected,
     is_reconnecting,
+    is_worker_process,
     using_client,
 )
 from dask_dml._compat.stdlib import wait as wait_for_threads
@@ -101,6 +103,12 @@ def is_in_task() -> bool:
     except ValueError:
         return False
     return True
+
+
+def has_cluster() -> bool:
+    """Whether this code runs in a client or a worker of a cluster, in any of their threads."""
+    is_client = current_client() is not None or is_any_client_current()
+    return is_client or is_in_task() or is_worker_process()
 
 
 def import_on_scheduler(client: Client, module: str) -> Any:

@@ -37,7 +37,7 @@ from dask_dml._faults.scope import using_cluster
 from dask_dml._numerics.matrix.categorical import CategoricalBlock, coded_row_nbytes
 from dask_dml._numerics.matrix.operations import BlockMatrix, as_csr, empty_csr
 from dask_dml._partitions.blocks.block_source import DaskSource
-from dask_dml._partitions.blocks.parties.access import access_error
+from dask_dml._partitions.blocks.parties.access import require_access
 from dask_dml._partitions.blocks.parties.masked_sums import add_at_parties
 from dask_dml._partitions.blocks.parties.results import PartyArray, Placement, refuse_party_results
 from dask_dml._partitions.collections.base_dataset import BaseDataset, Parties
@@ -130,7 +130,7 @@ def open_container(X: object, argument: str = "X", *, reads_files: bool = False)
         refuse_party_results(X, argument)
         return container_of(unwrap_array(X, argument))
     if container.dataset.owner is not None:  # A lazy result would fail only when it is computed.
-        raise access_error(container.dataset.owner)
+        require_access(container.dataset.owner)
     require_features(container.dataset)
     return container
 

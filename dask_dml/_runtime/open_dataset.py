@@ -82,9 +82,10 @@ def open_dataset(
         Names of the parties, in the same order as the stores. A named party is *pinned*: only its
         own workers read its data. Its workers are those with a Dask resource named after the party.
         If there are none, workers are matched by name: party "bank" gets the worker "bank" and
-        those whose names start with ``bank-``, ``bank_``, ``bank.`` or ``bank/``. Without a
-        client, this process reads all the data. By default, parties are named after their stores
-        and are not pinned.
+        those whose names start with ``bank-``, ``bank_``, ``bank.`` or ``bank/``. This holds
+        whenever there is a client, also one that is created later. While there is none, this
+        process reads all the data. By default, parties are named after their stores and are not
+        pinned.
     key : bytes or str, optional
         A secret of 1 to 64 bytes shared by the parties. If given, ids are compared as keyed hashes.
         If ``owners`` is given too, each party's own workers compute the hashes, so raw ids never

@@ -17,10 +17,11 @@ from numpy.typing import ArrayLike, NDArray
 from scipy.sparse import issparse
 
 from dask_dml._compat.dask_arrays import recast
+from dask_dml._faults.client import has_cluster
 from dask_dml._numerics.matrix.categorical import coded_row_nbytes
 from dask_dml._numerics.matrix.operations import as_dense, stack_columns
 from dask_dml._partitions.blocks.parties.access import MIN_GROUP_ROWS, amounts_error, are_amounts
-from dask_dml._partitions.blocks.parties.results import PartyArray, Placement
+from dask_dml._partitions.blocks.parties.results import CurrentAccess, PartyArray, Placement
 from dask_dml._partitions.collections.base_dataset import BaseDataset, Lookalike, Parties
 from dask_dml._partitions.collections.chunking import BlockGrid, Layout, as_html
 from dask_dml._partitions.collections.coded_array import get_group_sizes
@@ -263,8 +264,8 @@ class OwnedDataset(JoinedDataset):
         Blocks keep the format of the party's store: NumPy arrays, CSR, or category codes.
         Integers become float64. The array of a party without columns has a width of 0.
     X : dask array of shape (n_rows, n_columns)
-        The columns of all parties. If the dataset was opened with ``owners=`` on a cluster,
-        computing ``X``, ``parts``, ``y`` or ``sample_weight`` raises `IncompatibleError`.
+        The columns of all parties. With ``owners=`` and a cluster, computing ``X``, ``parts``,
+        ``y`` or ``sample_weight`` raises `IncompatibleError`.
     y, sample_weight, ids, layout, grid, feature_names, target, classes
         See `Dataset`. The weights come from the party that holds the target. ``ids`` is None if the
         rows were matched by hashed ids. Default feature names (x0, x1, ...) are renumbered so that
@@ -301,6 +302,18 @@ class OwnedDataset(JoinedDataset):
     _chunk_regions: tuple[int, ...]
     _warning: _SingleWarning = field(default_factory=_SingleWarning)
     _place: Place | None = None
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        parties = self.parties
+        if self.ids is not None and parties is not None and self._place is not None:
+            # The client needs the matched ids to tell whose predictions it gets.
+            placement = Placement(CurrentAccess(self._place, parties), parties.by_chunk)
+            object.__setattr__(self, "ids", PartyArray.wrap(self.ids, placement))
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        self.__post_init__()  # A `PartyArray` is pickled as an ordinary array.
 
     @property
     def owners(self) -> tuple[Party, ...]:
@@ -464,17 +477,13 @@ class OwnedDataset(JoinedDataset):
         views = [take_view(replace(self, _matrix=part), rows, row_chunks) for part in self.parts]
         parts = tuple(view._matrix for view in views)
         regions = {region[self.target_part].name: region for region in self.regions}
-        selected = replace(
+        return replace(
             views[0],
             _matrix=concatenate_columns(parts),
             parts=parts,
             regions=tuple(regions[name] for name in chunks),
             _chunk_regions=tuple(i for i, name in enumerate(chunks) for _ in chunks[name]),
         )
-        if isinstance(self.ids, PartyArray) and selected.ids is not None:
-            placement = Placement(self.ids.placement.reader, selected.chunk_owners)
-            return replace(selected, ids=PartyArray.wrap(selected.ids, placement))
-        return selected
 
     @property
     def column_block_nbytes(self) -> tuple[float, ...]:
@@ -546,9 +555,9 @@ class JoinedRows(JoinedDataset):
     """A dataset that concatenates the rows of several parties' stores (horizontal partitioning).
 
     It is returned by `dask_dml.open_dataset([store_a, store_b, ...], join="rows")`. Its columns are
-    ordered as in the first store. If it was opened with ``owners=`` on a cluster, computing ``X``,
-    ``y``, ``sample_weight`` or ``ids`` raises `IncompatibleError`. `party` and ``dataset[rows]``
-    select rows, which keep their owners.
+    ordered as in the first store. With ``owners=`` and a cluster, computing ``X``, ``y``,
+    ``sample_weight`` or ``ids`` raises `IncompatibleError`. `party` and ``dataset[rows]`` select
+    rows, which keep their owners.
 
     Attributes
     ----------
@@ -689,7 +698,8 @@ class TransformedRows(PartyArray):
     @property
     def is_locked(self) -> bool:
         """Whether ordinary Dask computations on the array fail; see `require_access`."""
-        return any(party.dataset.owner is not None for party in self.joined.owners)
+        has_locks = any(party.dataset.owner is not None for party in self.joined.owners)
+        return has_locks and has_cluster()
 
 
 class PartyColumn(da.Array):

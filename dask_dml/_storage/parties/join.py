@@ -19,8 +19,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dask_dml._partitions.blocks.block_source import needs_cluster
-from dask_dml._partitions.blocks.parties.access import MIN_GROUP_ROWS, require_enough_rows
-from dask_dml._partitions.blocks.parties.results import PartyArray, Placement, SummedRows
+from dask_dml._partitions.blocks.parties.access import (
+    MIN_GROUP_ROWS,
+    require_access,
+    require_enough_rows,
+)
+from dask_dml._partitions.blocks.parties.results import PartyArray, SummedRows
 from dask_dml._partitions.collections.base_dataset import BaseDataset
 from dask_dml._partitions.collections.chunking import BlockGrid
 from dask_dml._partitions.collections.conversion import compute_columns
@@ -43,6 +47,7 @@ from dask_dml._storage.remote_access import options_of
 from dask_dml._storage.zarr.dataset import (
     Dataset,
     list_classes,
+    lock_dataset,
     open_party_dataset,
     open_single_dataset,
 )
@@ -76,10 +81,11 @@ class PartyReader:
     is_pinned: bool
 
     def open(self, party: str, store: object, storage_options: Mapping[str, Any] | None) -> Dataset:
-        """Open a party's store, and check that all of the party's processes can read it."""
-        if self.is_pinned:
-            return open_party_dataset(party, store, storage_options)
-        return open_single_dataset(store, storage_options)
+        """Open a party's store. That of a pinned party is locked, as a cluster may come later."""
+        if not self.is_pinned:
+            return open_single_dataset(store, storage_options)
+        require_access(party)  # Opening reads the target, and this may be a task on any worker.
+        return lock_dataset(open_party_dataset(party, store, storage_options), party)
 
     def run(self, party: str, function: Callable[..., Result], *arguments: object) -> Result:
         """Call a function in one of the party's processes."""
@@ -215,10 +221,6 @@ def join_stores(
     )
     parts = tuple(widen_integers(subset._matrix) for subset in matched.values())
     row_nbytes = sum(sum(dataset.block_nbytes) / dataset.n_rows for dataset in datasets.values())
-    matched_ids = leader_rows.ids if secret is None else None
-    if matched_ids is not None and reader.is_pinned:
-        # The client has seen these ids, and needs them to tell whose predictions it gets.
-        matched_ids = PartyArray.wrap(matched_ids, Placement(reader, (leader,) * len(row_chunks)))
     return OwnedDataset(
         _matrix=concatenate_columns(parts),
         _table=RawTable.side_by_side(leader_rows._table, [own._table for own in matched.values()]),
@@ -226,7 +228,7 @@ def join_stores(
         parts=parts,
         y=leader_rows.y,
         sample_weight=leader_rows.sample_weight,
-        ids=matched_ids,
+        ids=leader_rows.ids if key is None else None,
         grid=BlockGrid(row_chunks, tuple(widths)),
         block_nbytes=tuple(round(n_rows * row_nbytes) for n_rows in row_chunks),
         feature_names=feature_names,

@@ -9,7 +9,6 @@ from itertools import chain
 import dask.array as da
 import pandas as pd
 
-from dask_dml._partitions.blocks.parties.results import PartyArray, Placement
 from dask_dml._partitions.collections.chunking import BlockGrid
 from dask_dml._partitions.collections.raw_columns import rearrange
 from dask_dml._storage.parties.common_columns import check_same_columns, unite_columns
@@ -50,7 +49,7 @@ def join_regions(regions: Sequence[OwnedDataset], reader: PartyReader) -> OwnedD
         part_columns.append(united)
 
     row_chunks = tuple(chain.from_iterable(region.grid.row_chunks for region in regions))
-    joined = replace(
+    return replace(
         first,
         regions=tuple(region.owners for region in regions),
         _chunk_regions=tuple(i for i, region in enumerate(regions) for _ in region.grid.row_chunks),
@@ -64,9 +63,6 @@ def join_regions(regions: Sequence[OwnedDataset], reader: PartyReader) -> OwnedD
         url=", ".join(region.url for region in regions),
         alignment=pd.concat([region.alignment for region in regions]),
     )._with_parts(parts, part_columns)
-    if joined.ids is None or not reader.is_pinned:
-        return joined
-    return replace(joined, ids=PartyArray.wrap(joined.ids, Placement(reader, joined.chunk_owners)))
 
 
 def _name(region: OwnedDataset) -> str:

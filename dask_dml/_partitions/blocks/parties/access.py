@@ -1,7 +1,8 @@
 """Decides who may read a party's data: tasks of this package, on that party's workers.
 
-Every read of a party's store calls `require_access`, which fails unless `granting_access` is in
-effect. Code that knows nothing of parties therefore fails, wherever Dask happens to run it.
+Every read of a party's store calls `require_access`. If there is a cluster at that moment, it fails
+unless `granting_access` is in effect. Code that knows nothing of parties therefore fails, wherever
+Dask happens to run it, and whenever the store was opened.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from typing import TYPE_CHECKING, Any, SupportsIndex
 import numpy as np
 from numpy.typing import NDArray
 
+from dask_dml._faults.client import has_cluster
 from dask_dml._utils.context import set_within
 from dask_dml._utils.party_names import party_worker_addresses
 from dask_dml.errors import DataError, IncompatibleError
@@ -55,11 +57,16 @@ def granting_access(worker: Worker) -> AbstractContextManager[None]:
     return set_within(_reading_worker, worker)
 
 
-def require_access(party: str) -> None:
-    """Raise IncompatibleError unless the calling code may read the data of ``party``."""
+def require_access(party: str, is_child_of_client: bool = False) -> None:
+    """Raise IncompatibleError unless the calling code may read the data of ``party``.
+
+    A process that works for a client, as those of joblib do, cannot see that there is a cluster.
+    """
     worker = _reading_worker.get()
     if worker is None:
-        raise access_error(party)
+        if is_child_of_client or has_cluster():
+            raise access_error(party)
+        return
     identity = {"name": worker.name, "resources": worker.state.total_resources}
     if not party_worker_addresses(party, {worker.address: identity}):
         raise IncompatibleError(

@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 from dask_dml._compat.dask_arrays import replace_ellipsis
 from dask_dml._faults.scope import using_cluster
 from dask_dml._partitions.blocks.block_source import needs_cluster
+from dask_dml._partitions.collections.base_dataset import Parties
 from dask_dml._partitions.collections.dask_arrays import (
     PARTY_MARK,
     is_federated,
@@ -48,6 +49,26 @@ class PartyAccess(Protocol):
 
     def collect(self, sums: PartyArray, rows: SummedRows) -> list[Any]:
         """Fetch the sum that each chunk of rows has given, or fewer terms with the same total."""
+
+
+@dataclass(frozen=True)
+class CurrentAccess:
+    """A `PartyAccess` that looks for the parties each time, so that it can outlast a client."""
+
+    place: Callable[[Parties], Placement]
+    parties: Parties
+
+    def run(self, party: str, function: Callable[..., Result], *arguments: object) -> Result:
+        return self.place(self.parties).reader.run(party, function, *arguments)
+
+    def read(self, party: str, array: da.Array) -> NDArray[Any]:
+        return self.place(self.parties).reader.read(party, array)
+
+    def pin(self, array: da.Array, chunk_parties: Sequence[str]) -> da.Array:
+        return self.place(self.parties).reader.pin(array, chunk_parties)
+
+    def collect(self, sums: PartyArray, rows: SummedRows) -> list[Any]:
+        return self.place(self.parties).reader.collect(sums, rows)
 
 
 @dataclass(frozen=True)
