@@ -104,7 +104,7 @@ def stores_argument(command: Command) -> Command:
 
     STORE... may be table files, one Zarr store, or one store for each of several parties.
     """
-    key_help = "File with a secret shared by the parties; ids are then compared as keyed hashes."
+    key_help = "File with a secret to hash the parties' ids with; predictions then have no ids."
     owner_help = "Party that owns a STORE; only its workers read it. Give one per store, in order."
     command = shared_option("--key", type=click.File("rb"), metavar="FILE", help=key_help)(command)
     command = shared_option("--owner", multiple=True, metavar="NAME", help=owner_help)(command)

@@ -87,9 +87,10 @@ def open_dataset(
         process reads all the data. By default, parties are named after their stores and are not
         pinned.
     key : bytes or str, optional
-        A secret of 1 to 64 bytes shared by the parties. If given, ids are compared as keyed hashes.
-        If ``owners`` is given too, each party's own workers compute the hashes, so raw ids never
-        leave them. Only used with ``join="id"``.
+        A secret of 1 to 64 bytes with which ids are hashed before they are compared. The dataset
+        then has no ``ids``. With ``owners``, each party's own workers hash its ids, by default with
+        a random key; only matched ids leave them, if you compute ``ids``. The key has no effect on
+        the rows or their order. Only used with ``join="id"``.
     target : str, optional
         The party whose target is used. Defaults to the first party that has one; the parties must
         agree on the targets of their common ids. Only used with ``join="id"``.
@@ -134,7 +135,7 @@ def open_dataset(
     Otherwise each joined block is assembled from every stored block that contains some of its rows.
 
     Pinning and hashing do not protect against attackers. Anyone who can run code on the cluster can
-    read the workers' data, and anyone who knows ``key`` can hash guessed ids.
+    read the workers' data, and anyone who sees the key can hash guessed ids.
 
     Examples
     --------

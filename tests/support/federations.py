@@ -145,7 +145,9 @@ class Federation:
             yield mark_values("target", party, np.setdiff1d(rows["amount"], extremes))
             yield mark_runs("target", party, rows["label"])
             yield mark_values("sample weights", party, rows["weight"])
-        yield mark_values("ids", party, rows["id"])
+        is_matched = rows.index < N_ROWS
+        yield mark_values("ids", party, rows["id"][is_matched])
+        yield mark_values("unmatched ids", party, rows["id"][~is_matched])
         if self.key:
             hashes = (
                 hashlib.blake2b(b"%d" % id_, key=self.key, digest_size=16) for id_ in rows["id"]

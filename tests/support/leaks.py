@@ -34,8 +34,7 @@ COPIED = "if Dask copies them"
 COMPUTED_AND_COPIED = "if Dask copies those that you compute or persist"
 EVALUATED = "in `evaluate` and reports"
 HAS_TARGET = "the party with the target"
-NO_KEY = "without a `key`"
-CONDITIONS = {"yes", "no", COMPUTED, COPIED, COMPUTED_AND_COPIED, EVALUATED, HAS_TARGET, NO_KEY}
+CONDITIONS = {"yes", "no", COMPUTED, COPIED, COMPUTED_AND_COPIED, EVALUATED, HAS_TARGET}
 
 
 @cache
@@ -217,8 +216,6 @@ class WatchedCluster:
 
         def is_allowed(sighting):
             holding = {"yes", *conditions}
-            if federation.key is None:
-                holding.add(NO_KEY)
             if get_party(sighting.process) == TARGET_PARTY:
                 holding.add(HAS_TARGET)
             if sighting.process == ANY_WORKER:

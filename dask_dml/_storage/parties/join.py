@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
+import secrets
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import chain, pairwise
@@ -164,12 +165,16 @@ def join_stores(
     """Join the columns of several parties' stores by row id; see `dask_dml.open_dataset`.
 
     - ``stores`` maps party names to stores.
-    - ``key`` is the secret with which ids are hashed. If it is None, ids are compared directly.
+    - ``key`` is the secret with which ids are hashed. If it is None, those of pinned parties are
+      hashed with a random one, and others are compared directly.
     - ``target`` names the party that provides y. If it is None, all parties that have a y must
       agree on its values, and the first such party provides it. That party sets the order of the
       rows; if no party has a y, the first one does.
     """
     secret = None if key is None else _encode_key(key)
+    if secret is None and reader.is_pinned:
+        # The rows follow the order of a store, so nothing that the dataset keeps depends on it.
+        secret = secrets.token_bytes(_MAX_KEY_BYTES)
     if target is not None and target not in stores:
         raise IncompatibleError(
             f"target={target!r} is not one of the parties: use one of {join_reprs(stores)}"
@@ -391,8 +396,7 @@ def align(ids: Mapping[str, NDArray[Any]], first: str) -> dict[str, NDArray[np.i
         )
         raise DataError(
             f"no id is common to all parties: {first!r} has {len(ids[first]):,} ids, {details}. "
-            "Give ids that identify the same rows at all parties, and the same key if they are "
-            "hashed"
+            "Give ids that identify the same rows at all parties"
         )
     return {name: positions[is_common] for name, positions in rows.items()}
 
@@ -406,11 +410,12 @@ def _index_ids(name: str, ids: NDArray[Any]) -> pd.Index[Any]:
         return index
     duplicates = index[index.duplicated()].unique().tolist()
     rows = np.flatnonzero(index == duplicates[0]).tolist()
-    shown = duplicates[0].hex() if isinstance(duplicates[0], bytes) else repr(duplicates[0])
+    is_hashed = ids.dtype.kind == "S"
+    shown = "the first" if is_hashed else repr(duplicates[0])
     raise DataError(
         f"party {name!r} has {len(duplicates):,} ids more than once: {shown} occurs {len(rows)} "
-        f"times, in rows {shorten_reprs(rows)}. An id "
-        "identifies one row: drop the duplicates, or merge them"
+        f"times, in rows {shorten_reprs(rows)}. An id identifies one row: drop the duplicates, or "
+        "merge them"
     )
 
 

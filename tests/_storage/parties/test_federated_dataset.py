@@ -13,9 +13,11 @@ import scipy.sparse
 
 import dask_dml as dml
 from dask_dml import ingest, write_dataset
+from dask_dml._engine.loop import RoundEnded
 from dask_dml._numerics.matrix.categorical import CategoricalBlock
 from dask_dml._utils.party_names import party_worker_addresses
 from dask_dml.errors import DataError, IncompatibleError
+from dask_dml.linear_model import LogisticRegression
 
 N = 60
 RNG = np.random.default_rng(5)
@@ -247,6 +249,31 @@ def test_named_parties_are_pinned_even_without_a_cluster(shuffled):
 
 
 @pytest.mark.slow
+def test_the_random_key_of_a_join_affects_neither_rows_nor_checkpoints(tmp_path):
+    stores = write_all(tmp_path, INCOMPLETE)
+    first, second = (dml.open_dataset(stores, join="id", owners=[*COLUMNS]) for _ in range(2))
+    assert dask.base.tokenize(first) == dask.base.tokenize(second)
+    for joined in (first, second):
+        np.testing.assert_array_equal(joined.ids.compute(), IDS[common(INCOMPLETE)])
+        np.testing.assert_array_equal(joined.X.compute(), X[common(INCOMPLETE)])
+
+    rounds = []
+
+    def interrupt(event):
+        if isinstance(event, RoundEnded):
+            rounds.append(event.round)
+            if len(rounds) == 4:
+                raise KeyboardInterrupt
+
+    model = LogisticRegression(solver="lbfgs", checkpoint=tmp_path / "kept", callbacks=[interrupt])
+    with pytest.raises(KeyboardInterrupt):
+        model.fit(first)
+    model.fit(second)
+    assert rounds.count(rounds[0]) == 1
+    np.testing.assert_array_equal(model.coef_, LogisticRegression(solver="lbfgs").fit(first).coef_)
+
+
+@pytest.mark.slow
 def test_a_joined_dataset_is_shown_pickled_and_tokenized(tmp_path):
     stores = write_all(tmp_path, INCOMPLETE)
     joined = dml.open_dataset(stores, join="id")
@@ -334,9 +361,10 @@ def test_an_id_that_a_party_has_twice_is_named(bank, tmp_path):
     message = f"party 'shop' has 1 ids more than once: '{IDS[3]}' occurs 2 times, in rows 3, 59"
     with pytest.raises(DataError, match=message):
         dml.open_dataset([bank, shop], join="id")
-    with pytest.raises(DataError, match="occurs 2 times, in rows 3, 59") as caught:
-        dml.open_dataset([bank, shop], join="id", key="secret")
-    assert IDS[3] not in str(caught.value)
+    for hiding in ({"key": "secret"}, {"owners": ["bank", "shop"]}):
+        with pytest.raises(DataError, match="the first occurs 2 times, in rows 3, 59") as caught:
+            dml.open_dataset([bank, shop], join="id", **hiding)
+        assert IDS[3] not in str(caught.value)
 
 
 def test_stores_without_a_common_id_are_refused(bank, tmp_path):

@@ -104,5 +104,5 @@ def test_hashes_are_blake2b_of_the_text_with_the_key():
 
 def test_another_key_matches_nothing():
     ids = np.arange(9)
-    with pytest.raises(DataError, match="the same key if they are hashed"):
+    with pytest.raises(DataError, match="no id is common to all parties"):
         align({"bank": keyed_hashes(ids, b"a"), "shop": keyed_hashes(ids, b"b")}, "bank")

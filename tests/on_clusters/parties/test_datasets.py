@@ -1,4 +1,4 @@
-"""Parties' data is read by their own workers, and ids that are hashed stay there."""
+"""Parties' data is read by their own workers, and ids leave them only as hashes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ N = 60
 RNG = np.random.default_rng(1)
 X = RNG.normal(size=(N, 5))
 Y = (X[:, 0] > 0).astype(np.int64)
-IDS = np.array([f"person number {i}" for i in range(N)], object)
+IDS = np.array([f"person number {i:02}" for i in range(N)], object)
 ORDER = RNG.permutation(N)
 
 
@@ -98,19 +98,32 @@ def test_parties_workers_alone_read_what_is_needed_to_match_rows(client, key):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("key", [None, "secret"])
-def test_ids_leave_their_parties_as_hashes_if_there_is_a_key(client, received, key):
+def test_ids_leave_their_parties_as_hashes(client, received, key):
     dml.open_dataset(HOME, join="id", owners=["bank", "shop"], key=key)
     seen = sum(text.encode() in frame for frame in received for text in IDS)
     assert received
-    assert seen == 0 if key else seen >= 2 * N
+    assert seen == 0
 
 
-def test_an_id_that_is_there_twice_is_not_shown_either(client, homes, received):
+@pytest.mark.slow
+@pytest.mark.parametrize("ids", [IDS, 2**60 + 1234567 * np.arange(N)], ids=["text", "integers"])
+def test_only_matched_ids_reach_the_client(client, homes, received, ids):
+    for party, rows, y in (("bank", slice(50), Y[:50]), ("shop", slice(10, N), None)):
+        dml.write_dataset(homes[party] / "some.zarr", X[rows], y, ids=ids[rows], overwrite=True)
+    joined = dml.open_dataset(["~/some.zarr"] * 2, join="id", owners=["bank", "shop"])
+    np.testing.assert_array_equal(joined.ids.compute(), ids[10:50])
+    traffic = b"".join(received)
+    is_seen = [(id_.encode() if isinstance(id_, str) else id_.tobytes()) in traffic for id_ in ids]
+    assert np.flatnonzero(is_seen).tolist() == list(range(10, 50))
+
+
+@pytest.mark.parametrize("key", [None, "secret"])
+def test_an_id_that_is_there_twice_is_not_shown_either(client, homes, received, key):
     ids = [*IDS[:-1], IDS[7]]
     dml.write_dataset(homes["shop"] / "twice.zarr", X[:, 3:], None, ids=ids, overwrite=True)
     stores = [HOME[0], "~/twice.zarr"]
     with pytest.raises(DataError, match=r"party 'shop' has 1 ids more than once: .*rows 7, 59"):
-        dml.open_dataset(stores, join="id", owners=["bank", "shop"], key="secret")
+        dml.open_dataset(stores, join="id", owners=["bank", "shop"], key=key)
     assert not any(IDS[7].encode() in frame for frame in received)
 
 

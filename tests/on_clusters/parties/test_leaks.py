@@ -1037,6 +1037,8 @@ def test_a_row_that_is_missing_from_the_table_is_noticed(
     with watched.watch():
         model = fit(Ridge(), federation)
         apply(model, federation).compute()
+        if kind == "ids":
+            federation.open("amount").ids.compute()
     monkeypatch.delitem(read_allowances(), (federation.layout, kind, recipient))
     with pytest.raises(AssertionError, match=f"received {kind} of"):
         watched.assert_no_leak(federation, COMPUTED, marks=mark_model(federation, model))
