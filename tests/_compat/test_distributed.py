@@ -168,6 +168,11 @@ def test_get_scheduler_returns_a_method_of_the_client(client):
     assert compat.client_of(get_scheduler(scheduler="threads")) is None
 
 
+def test_clients_schedulers_and_workers_list_their_instances(client, scheduler, worker):
+    for each in (client, scheduler, worker):
+        assert each in type(each)._instances
+
+
 def test_client_status_and_scheduler_address(cluster):
     with Client(cluster, set_as_default=False) as client:
         assert compat.is_connected(client)

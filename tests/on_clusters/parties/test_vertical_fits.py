@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import warnings
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -13,6 +14,7 @@ import pytest
 import scipy.sparse
 from distributed import Client, Nanny, SpecCluster
 from sklearn.base import clone
+from sklearn.exceptions import ConvergenceWarning
 from support.clusters import start_cluster, workers_of
 
 import dask_dml as dml
@@ -94,8 +96,12 @@ def owned(stores, target, owners=OWNERS):
 
 @pytest.fixture(scope="module")
 def without_cluster(stores):
-    """The binary dataset, opened before a test has its client, so that this process may read it."""
-    return owned(stores, "two")
+    """A short fit of each solver, made before a test has its client and the stores are locked."""
+    with warnings.catch_warnings(action="ignore", category=ConvergenceWarning):
+        return {
+            solver: LogisticRegression(solver=solver, max_iter=6).fit(owned(stores, "two"))
+            for solver in ("block-newton", "lbfgs")
+        }
 
 
 def joined(stores, target):
@@ -169,7 +175,7 @@ def test_bytes_of_a_round_are_those_of_scores_residuals_and_slices(client, store
     [("block-newton", "bank-0"), ("lbfgs", "a")],
 )
 def test_a_lost_worker_of_a_party_does_not_change_the_model(
-    client, owned_cluster, stores, without_cluster, local, same_bits, on_round, solver, lost
+    client, owned_cluster, stores, without_cluster, same_bits, on_round, solver, lost
 ):
     """The bank has another worker; the fit waits until the shop's nanny has started one."""
     nanny = owned_cluster.workers[lost]
@@ -177,15 +183,14 @@ def test_a_lost_worker_of_a_party_does_not_change_the_model(
     model = LogisticRegression(solver=solver, max_iter=6, callbacks=[killing])
     fitted = model.fit(owned(stores, "two"))
     assert killing.done
-    here = LogisticRegression(solver=solver, max_iter=6, runtime=local).fit(without_cluster)
-    same_bits(fitted, here)
+    same_bits(fitted, without_cluster[solver])
     assert "worker-lost" in set(fitted.faults_["kind"])
 
 
 @pytest.mark.filterwarnings("ignore::sklearn.exceptions.ConvergenceWarning")
 @pytest.mark.exhaustive
 def test_a_copy_of_a_silent_workers_task_does_not_wait_for_its_preconditioner(
-    client, stores, without_cluster, local, same_bits, on_round, until
+    client, stores, without_cluster, same_bits, on_round, until
 ):
     """The copy starts while the worker is only suspected, and needs what is lost with it."""
 
@@ -205,13 +210,13 @@ def test_a_copy_of_a_silent_workers_task_does_not_wait_for_its_preconditioner(
     fitted = clone(model).set_params(callbacks=[on_round(4, freeze_sole_holder)])
     fitted.fit(owned(stores, "two"))
     assert "work-duplicated" in set(fitted.faults_["kind"])
-    same_bits(fitted, model.set_params(runtime=local).fit(without_cluster))
+    same_bits(fitted, without_cluster["block-newton"])
 
 
 @pytest.mark.filterwarnings("ignore::sklearn.exceptions.ConvergenceWarning")
 @pytest.mark.exhaustive
 def test_a_fit_waits_for_a_lost_party_and_continues_when_called_again(
-    stores, without_cluster, local, same_bits, tmp_path, on_round, no_collector, until
+    stores, local, same_bits, tmp_path, on_round, no_collector, until
 ):
     workers = {owner: {"resources": {owner: 1}} for owner in OWNERS}
     with start_cluster(workers) as cluster, Client(cluster) as client:
@@ -236,7 +241,7 @@ def test_a_fit_waits_for_a_lost_party_and_continues_when_called_again(
         cluster.sync(cluster._correct_state)
         until(lambda: len(workers_of(client)) == 3, "it is back")
         fitted = model.set_params(callbacks=()).fit(dataset)
-    whole = LogisticRegression(solver="lbfgs", max_iter=8, runtime=local).fit(without_cluster)
+    whole = LogisticRegression(solver="lbfgs", max_iter=8, runtime=local).fit(dataset)
     np.testing.assert_array_equal(fitted.coef_, whole.coef_)
 
 
