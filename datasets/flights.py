@@ -15,7 +15,8 @@ import numpy as np
 import pandas as pd
 
 from dask_dml._storage.zarr.commit import atomic_path
-from dask_dml._tables.readers.read_frame import check_frame_free
+from dask_dml._tables.write_tables import write_tables
+from dask_dml.errors import StoreExistsError
 from dask_dml.preprocessing import TableVectorizer
 
 from ._source import ROW_BLOCKS, Split, draw_test_mask, package_folder, write_store
@@ -179,7 +180,8 @@ def write(
 
     This creates the folders `train.parquet` and `test.parquet` and the file `report.json` in
     ``directory``, and returns the paths of the two folders and the `Report`. If they already exist,
-    StoreExistsError is raised unless ``overwrite`` is true. See `load` for ``seed`` and ``days``.
+    StoreExistsError is raised unless ``overwrite`` is true. Even then, files that dask_dml did not
+    write are never replaced. See `load` for ``seed`` and ``days``.
 
     Examples
     --------
@@ -192,19 +194,30 @@ def write(
     ['report.json', 'test.parquet', 'train.parquet']
     """
     data = load(seed, days)
-    train, test = (Path(directory, name) for name in ("train.parquet", "test.parquet"))
-    for path in (train, test):
-        check_frame_free(path, overwrite)
-    for path, X, y in ((train, data.train_X, data.train_y), (test, data.test_X, data.test_y)):
-        dd.from_pandas(X.assign(late=y), npartitions=ROW_BLOCKS).to_parquet(
-            path,
-            write_index=False,
-            overwrite=overwrite,
-            compute_kwargs={"scheduler": "threads"},  # The rows and the folder are on this machine.
-        )
-    with atomic_path(Path(directory, "report.json")) as temporary:
+    report_file = Path(directory, "report.json")
+    _check_report_free(report_file, overwrite)
+    train, test = (str(Path(directory, name)) for name in ("train.parquet", "test.parquet"))
+    frames = {
+        path: dd.from_pandas(X.assign(late=y), npartitions=ROW_BLOCKS)
+        for path, X, y in ((train, data.train_X, data.train_y), (test, data.test_X, data.test_y))
+    }
+    write_tables(frames, overwrite, scheduler="threads")  # The folder is on this machine.
+    with atomic_path(report_file) as temporary:
         temporary.write_text(json.dumps(asdict(data.report), indent=2) + "\n", encoding="utf-8")
-    return str(train), str(test), data.report
+    return train, test, data.report
+
+
+def _check_report_free(path: Path, overwrite: bool) -> None:
+    if not path.exists():
+        return
+    try:
+        Report(**json.loads(path.read_bytes()))
+    except (TypeError, ValueError):
+        raise StoreExistsError(
+            f"{path} is no report on the flights, so it is left alone: choose another folder"
+        ) from None
+    if not overwrite:
+        raise StoreExistsError(f"{path} exists: pass overwrite=True or choose another folder")
 
 
 def write_owners(

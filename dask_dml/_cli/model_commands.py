@@ -32,13 +32,8 @@ from dask_dml._storage.zarr.locations import resolve_location
 from dask_dml._storage.zarr.overwrite import check_free
 from dask_dml._tables.readers.file_schema import CsvOptions
 from dask_dml._tables.readers.listing import list_files
-from dask_dml._tables.readers.read_frame import (
-    are_table_files,
-    check_frame_free,
-    open_tables,
-    read_frame,
-    write_frame,
-)
+from dask_dml._tables.readers.read_frame import are_table_files, open_tables
+from dask_dml._tables.write_tables import write_tables
 from dask_dml._utils.paths import is_within, without_secrets
 from dask_dml.metrics._evaluate import evaluate
 from dask_dml.metrics._labels import Label
@@ -79,7 +74,8 @@ def split_command(
     Files become folders of Parquet files, and a dataset becomes two datasets. The types of CSV
     columns are inferred. Use --as-text for ID columns whose values look like decimal numbers.
 
-    Neither output may replace the source, even with --overwrite.
+    --overwrite replaces only what an earlier split wrote, and never the source. A folder that holds
+    other CSV or Parquet files is refused.
     """
     if is_within(train, test) or is_within(test, train):
         raise click.UsageError(
@@ -88,10 +84,10 @@ def split_command(
         )
     _check_sources_survive(sources, train=train, test=test)
     use_cluster()
-    counts = split(
+    n_train, n_test = split(
         sources, train, test, as_text=as_text, overwrite=overwrite, random_state=seed, **rules
     )
-    print_result({"train": train, "test": test, **counts})
+    print_result({"train": train, "test": test, "train_rows": n_train, "test_rows": n_test})
 
 
 @with_progress("reading the rows")
@@ -102,7 +98,7 @@ def split(
     as_text: Sequence[str],
     overwrite: bool,
     **rules: Any,
-) -> dict[str, int]:
+) -> list[int]:
     """Write both sets, and return their numbers of rows. ``rules`` go to `train_test_split`."""
     source: Any = sources[0]
     if are_table_files(list(sources)):
@@ -117,22 +113,18 @@ def split(
         raise click.UsageError(f"expected one dataset, got {len(sources)}: split each by itself")
     else:
         refuse_filter()
-    parts = train_test_split(source, **rules)
+    parts = dict(zip((train, test), train_test_split(source, **rules), strict=True))
+    if not isinstance(parts[train], DatasetRows):
+        report_stage("writing both sets")
+        return write_tables(parts, overwrite)
     # Both are checked first, so that a refusal does not leave the halves of two different splits.
-    for location, rows in zip((train, test), parts, strict=True):
-        if isinstance(rows, DatasetRows):
-            check_free(resolve_location(location), overwrite, "dataset")
-        else:
-            check_frame_free(location, overwrite)
-    counts: dict[str, int] = {}
-    for name, location, rows in zip(("train", "test"), (train, test), parts, strict=True):
-        report_stage(f"writing the {name} set", len(counts), len(parts))
-        if isinstance(rows, DatasetRows):
-            counts[f"{name}_rows"] = _write_rows(location, rows, overwrite)
-        else:
-            write_frame(rows, location, overwrite)
-            counts[f"{name}_rows"] = len(read_frame(location))
-    return counts
+    for location in parts:
+        check_free(resolve_location(location), overwrite, "dataset")
+    n_rows: list[int] = []
+    for name, (location, rows) in zip(("train", "test"), parts.items(), strict=True):
+        report_stage(f"writing the {name} set", len(n_rows), len(parts))
+        n_rows.append(_write_rows(location, rows, overwrite))
+    return n_rows
 
 
 def _check_sources_survive(sources: Sequence[str], train: str, test: str) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 import sys
 
 import pandas as pd
@@ -11,7 +12,9 @@ from click.testing import CliRunner
 
 import dask_dml as dml
 from dask_dml._cli import demo, main
+from dask_dml.datasets import flights
 from dask_dml.errors import StoreExistsError
+from dask_dml.linear_model import Ridge
 
 FILES = {"train.parquet", "test.parquet", "report.json", "model.zarr", "flights.png"}
 
@@ -65,11 +68,28 @@ def test_it_writes_datasets_model_and_plot(result, folder):
 
 
 @pytest.mark.slow
-def test_only_what_a_demo_left_is_replaced(tmp_path):
-    (tmp_path / "train.parquet").write_text("mine")
+@pytest.mark.parametrize("name", ["train.parquet", "report.json", "flights.png"])
+def test_only_what_a_demo_left_is_replaced(tmp_path, name):
+    (tmp_path / name).write_text("mine")
     with pytest.raises(StoreExistsError):
         demo.run_demo(tmp_path, 5, lambda line: None)
-    assert (tmp_path / "train.parquet").read_text() == "mine"
+    assert (tmp_path / name).read_text() == "mine"
+
+
+@pytest.mark.slow
+def test_a_model_beside_the_example_data_is_kept(tmp_path):
+    flights.write(tmp_path, days=5)
+    Ridge().fit([[0.0], [1.0]], [0.0, 1.0]).save(tmp_path / "model.zarr")
+    with pytest.raises(StoreExistsError, match=r"model\.zarr"):
+        demo.run_demo(tmp_path, 5, lambda line: None)
+    assert isinstance(dml.load_model(tmp_path / "model.zarr"), Ridge)
+
+
+@pytest.mark.exhaustive
+def test_a_second_demo_replaces_the_first(result, folder, tmp_path):
+    shutil.copytree(folder, tmp_path / "again")
+    again = demo.run_demo(tmp_path / "again", 5, lambda line: None)
+    assert again["training_rows"] < result["training_rows"]
 
 
 @pytest.mark.slow

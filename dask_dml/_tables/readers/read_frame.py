@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain, compress
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import pandas as pd
 import pyarrow as pa
@@ -63,10 +63,7 @@ from dask_dml._utils.objects import (
     without_none,
 )
 from dask_dml._utils.storage_requests import open_filesystem
-from dask_dml.errors import IngestError, StoreExistsError
-
-if TYPE_CHECKING:
-    import dask.dataframe as dd
+from dask_dml.errors import IngestError
 
 Scan = TypeVar("Scan")
 
@@ -672,33 +669,3 @@ def scan_files(
         tasks.append(delayed(partial(scan, batch), pure=False)(dask_key_name=key))
     total: Scan = compute_sum(tasks)
     return total
-
-
-def check_frame_free(folder: str | os.PathLike[str], overwrite: bool) -> None:
-    """Raise StoreExistsError if a folder holds a store, or exists and may not be overwritten."""
-    # Imported here because zarr is slow to import.
-    from dask_dml._storage.zarr.overwrite import check_no_store
-
-    check_no_store(folder)
-    filesystem, path = open_filesystem(os.fspath(folder))
-    if filesystem.exists(path) and not overwrite:
-        raise StoreExistsError(f"{folder} exists: pass overwrite=True or choose another name")
-
-
-def write_frame(frame: dd.DataFrame, folder: str | os.PathLike[str], overwrite: bool) -> None:
-    """Write a Dask DataFrame as Parquet files, one per partition; see `check_frame_free`."""
-    check_frame_free(folder, overwrite)
-    # pandas could not read the files if their metadata named one of Arrow's nested dtypes.
-    # Dask still takes the files' types from the original `meta`.
-    if names := [name for name, dtype in frame.dtypes.items() if isinstance(dtype, pd.ArrowDtype)]:
-        frame = frame.map_partitions(_with_objects, names, meta=frame._meta, enforce_metadata=False)
-    with using_cluster():
-        filesystem, path = open_filesystem(os.fspath(folder))
-        frame.to_parquet(path, filesystem=filesystem, write_index=False, overwrite=overwrite)
-
-
-def _with_objects(part: pd.DataFrame, names: Sequence[str]) -> pd.DataFrame:
-    objects = {
-        name: pd.Series(pa.array(part[name]).to_pylist(), part.index, object) for name in names
-    }
-    return part.assign(**objects)

@@ -17,7 +17,7 @@ from dask_dml._storage.zarr.atomic_write import Destination, staged_write
 from dask_dml._storage.zarr.locations import resolve_location
 from dask_dml._storage.zarr.saved_arrays import load_arrays, save_arrays
 from dask_dml._storage.zarr.store import mark_complete
-from dask_dml._tables.readers.read_frame import write_frame
+from dask_dml._tables.write_tables import write_tables
 from dask_dml.errors import StoreExistsError, StoreFormatError
 from dask_dml.linear_model import LogisticRegression, Ridge
 
@@ -35,7 +35,7 @@ def write_model(path, overwrite=True):
 
 
 def write_parquet(path, overwrite):
-    write_frame(dd.from_pandas(TABLE), path, overwrite)
+    write_tables({str(path): dd.from_pandas(TABLE)}, overwrite)
 
 
 def write_foreign(path, version=3):

@@ -11,7 +11,7 @@ import pyarrow.parquet as pq
 import pytest
 
 import dask_dml as dml
-from dask_dml._tables.readers.read_frame import write_frame
+from dask_dml._tables.write_tables import write_tables
 from dask_dml.errors import DataWarning, IngestError
 from dask_dml.preprocessing import MinMaxScaler
 
@@ -98,7 +98,8 @@ def test_a_decimal_becomes_the_nearest_float_on_every_route(tmp_path, read):
 
 @pytest.mark.parametrize("value", [[2**53 + 1, None], {"a": b"\xff"}, Decimal(10**30)])
 def test_a_split_writes_such_values_back_for_pandas(tmp_path, value):
-    write_frame(dml.read_frame(write(tmp_path, [value, None])), tmp_path / "out", overwrite=False)
+    frame = dml.read_frame(write(tmp_path, [value, None]))
+    write_tables({str(tmp_path / "out"): frame}, overwrite=False)
     assert pq.read_table(tmp_path / "out")["x"].to_pylist() == [value, None]
     assert len(pd.read_parquet(tmp_path / "out")) == 2
 
