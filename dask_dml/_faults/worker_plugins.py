@@ -409,11 +409,11 @@ class WorkerHelper(WorkerPlugin):
         self._worker.log_event(FAILURES_TOPIC, failure)
 
     async def _report_notices(self, watch: PreemptionWatch) -> None:
-        """Report each new preemption notice, repeating it until the scheduler acknowledges it."""
+        """Report each preemption notice once it is due, until the scheduler acknowledges it."""
         acknowledged_detail = ""
         while True:
             notice = await watch.poll()
-            if notice is not None and notice.detail != acknowledged_detail:
+            if notice and notice.is_due(time.time()) and notice.detail != acknowledged_detail:
                 report = {"worker": self._worker.address, **asdict(notice)}
                 try:
                     if await self._worker.scheduler.dml_notice(**report):

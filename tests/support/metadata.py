@@ -40,12 +40,26 @@ class StandInMetadata:
     def announce(self, deadline_s, *, kind="Preempt", machine=MACHINE):
         """Announce that a machine will be switched off; only Azure tells the event's kind."""
         self._deadline_s = deadline_s
-        self._kind = kind
-        self._machine = machine
+        not_before = datetime.fromtimestamp(deadline_s, UTC)
+        self._events.append(
+            {
+                "EventId": f"00000000-0000-0000-0000-{len(self._events):012}",
+                "EventType": kind,
+                "ResourceType": "VirtualMachine",
+                "Resources": [machine],
+                "EventStatus": "Scheduled",
+                "NotBefore": format_datetime(not_before, usegmt=True),
+            }
+        )
+
+    def start_event(self):
+        """Start Azure's latest event before its time, as an approval does."""
+        self._events[-1] = self._events[-1] | {"EventStatus": "Started", "NotBefore": ""}
 
     def withdraw(self):
         """Withdraw all announcements."""
         self._deadline_s = self._recommended_s = None
+        self._events = []
 
     def recommend_rebalance(self):
         """Announce a raised risk of preemption, as Amazon does."""
@@ -87,20 +101,7 @@ class StandInMetadata:
             return 200, MACHINE
         if path != "/metadata/scheduledevents":
             return None
-        events = []
-        if self._deadline_s:
-            not_before = datetime.fromtimestamp(self._deadline_s, UTC)
-            events.append(
-                {
-                    "EventId": "00000000-0000-0000-0000-000000000001",
-                    "EventType": self._kind,
-                    "ResourceType": "VirtualMachine",
-                    "Resources": [self._machine],
-                    "EventStatus": "Scheduled",
-                    "NotBefore": format_datetime(not_before, usegmt=True),
-                }
-            )
-        return 200, json.dumps({"DocumentIncarnation": 1, "Events": events})
+        return 200, json.dumps({"DocumentIncarnation": 1, "Events": self._events})
 
 
 def as_iso(time_s):

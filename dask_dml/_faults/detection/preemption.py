@@ -36,6 +36,9 @@ WORD = re.compile(r"[\w.=+/-]{1,1024}")
 # Typical time between a notice and the shutdown of the machine, in seconds.
 AWS_WARNING_S = 120.0
 GOOGLE_WARNING_S = 30.0
+# A worker is drained this long before its deadline. Azure announces some events a week ahead, and
+# may still cancel them.
+DRAIN_AHEAD_S = 300.0
 # The kinds of Azure's scheduled events that end a machine's processes.
 AZURE_ENDS = frozenset({"Preempt", "Terminate", "Redeploy", "Reboot"})
 
@@ -52,6 +55,10 @@ class PreemptionNotice:
     # Unix time of the shutdown. If the provider gives none, its typical notice period is assumed.
     deadline_s: float
     detail: str  # human-readable description
+
+    def is_due(self, now_s: float) -> bool:
+        """Whether the deadline is near enough to give up the worker."""
+        return self.deadline_s - now_s <= DRAIN_AHEAD_S
 
 
 class PreemptionWatch:
@@ -100,7 +107,7 @@ class PreemptionWatch:
         self._pause_s = FIRST_PAUSE_S
 
     async def poll(self) -> PreemptionNotice | None:
-        """Query the metadata service. Returns None if it has no notice or does not respond.
+        """Return the notice with the earliest deadline, or None if there is none or no response.
 
         Once a provider has responded, no other is asked. Until then, the polls back off.
         """
@@ -112,7 +119,7 @@ class PreemptionWatch:
             notices = await self._providers[name](self._send, now_s)
             if notices is not None:  # The provider has responded, possibly with an empty list.
                 self.source = name
-                return notices[0] if notices else None
+                return min(notices, key=lambda notice: notice.deadline_s, default=None)
         if not self.source:
             self._next_poll_s = now_s + self._pause_s
             self._pause_s = min(2.0 * self._pause_s, LONGEST_PAUSE_S)
@@ -194,8 +201,8 @@ async def _read_azure(send: SendRequest, now_s: float) -> Notices:
             continue
         affected_machines = event.get("Resources") or ()
         if machine in affected_machines:
-            # `NotBefore` is empty once the event has started.
-            start = event.get("NotBefore")
+            # An event starts before its time if someone approves it.
+            start = None if event.get("EventStatus") == "Started" else event.get("NotBefore")
             detail = f"{event['EventType']} of {machine}, not before {start or 'now'}"
             notices.append(PreemptionNotice("azure", _epoch_s(start, now_s), detail))
     return notices
