@@ -14,6 +14,7 @@ import dask.local
 from dask_dml._compat.stdlib import Replacement, ordering_catchers
 from dask_dml._compat.versions import internals_of, require_attributes
 from dask_dml._utils.context import set_within
+from dask_dml._utils.forks import freed_after_fork
 
 with internals_of("dask"):
     require_attributes(dask.local, "local_callbacks")
@@ -24,7 +25,7 @@ Callback = tuple[Callable[..., None] | None, ...]
 _passed: ContextVar[frozenset[Callback]] = ContextVar("passed_callbacks", default=frozenset())
 # A computation takes the global callbacks away, and puts them back at its end. If two did so at
 # once, the one that found none could end last.
-_holding_global = threading.Lock()
+_holding_global = freed_after_fork(threading.Lock())
 
 
 @contextmanager

@@ -22,6 +22,7 @@ from types import ModuleType
 from typing import Any, ClassVar, TextIO
 
 from dask_dml._utils.context import set_within
+from dask_dml._utils.forks import freed_after_fork
 
 Receiver = Callable[[str, type[Warning]], object]
 
@@ -38,7 +39,7 @@ class Replacement(ContextDecorator):
         self._names = vars(module)
         self._name = name
         self._make = make
-        self._lock = threading.Lock()
+        self._lock = freed_after_fork(threading.Lock())
         self._n_inside = 0
         self._replacement: object = None
 
@@ -61,7 +62,7 @@ class Replacement(ContextDecorator):
 class _OrderedCatcher(warnings.catch_warnings):
     """Restores the filters only after all blocks that began later have done so."""
 
-    _lock = threading.RLock()
+    _lock = freed_after_fork(threading.RLock())
     _open: ClassVar[list[_OrderedCatcher]] = []
     _has_ended = False
 

@@ -39,6 +39,7 @@ from dask_dml._faults.policy import FaultPolicy, Restriction
 from dask_dml._faults.scheduler_plugin import FaultMonitor
 from dask_dml._faults.shortage import Shortage, fetch_shortage
 from dask_dml._utils.call_site import warn_at_call_site
+from dask_dml._utils.forks import freed_after_fork
 from dask_dml._utils.version import __version__
 from dask_dml._utils.worker_memory import TINY_WORKER_BYTES, explain_small_workers
 from dask_dml.errors import ClusterError, FaultWarning
@@ -53,7 +54,7 @@ _COSTLY = (*_DEPARTURES, "worker-suspected", "work-duplicated")
 # The open `MonitorClient` objects of each Dask client. They share a single event handler, because a
 # Dask client allows only one handler per topic.
 _monitors: weakref.WeakKeyDictionary[Client, set[MonitorClient]] = weakref.WeakKeyDictionary()
-_monitors_lock = threading.Lock()
+_monitors_lock = freed_after_fork(threading.Lock())
 
 
 @dataclass(frozen=True, slots=True)

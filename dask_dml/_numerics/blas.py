@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from itertools import repeat
 
 import scipy.linalg  # noqa: F401 - loads the BLAS that is controlled here
-from threadpoolctl import LibController, ThreadpoolController
+from threadpoolctl import LibController, ThreadpoolController, threadpool_limits
+
+from dask_dml._utils.forks import freed_after_fork, is_forked_thread
 
 
 class BlasThreads:
@@ -31,7 +33,7 @@ class BlasThreads:
         controllable = [lib for lib in libraries if lib.num_threads is not None]
         self._per_thread = [lib for lib in controllable if _has_per_thread_setting(lib)]
         self._shared = [lib for lib in controllable if lib not in self._per_thread]
-        self._lock = threading.Lock()
+        self._lock = freed_after_fork(threading.Lock())
         self._n_inside = 0
         self._shared_before: list[int] = []
 
@@ -85,6 +87,11 @@ _blas = BlasThreads(
 def single_threaded_blas() -> AbstractContextManager[None]:
     """Return a context manager that limits BLAS to one thread. It may be nested or concurrent."""
     return _blas.single()
+
+
+def fork_safe_openmp() -> AbstractContextManager[object]:
+    """Limit OpenMP to one thread after a fork, where it would wait for the parent's threads."""
+    return threadpool_limits(1, user_api="openmp") if is_forked_thread() else nullcontext()
 
 
 def blas_uses() -> int:

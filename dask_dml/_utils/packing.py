@@ -33,6 +33,7 @@ from dask.optimization import cull
 from dask.task_spec import GraphNode, List, Task, TaskRef
 from dask.typing import Key
 
+from dask_dml._utils.forks import freed_after_fork
 from dask_dml._utils.functions import CallOnLoad
 
 C = TypeVar("C")
@@ -47,7 +48,7 @@ FIRST_IMPORTED = (
     "dask_dml._distributed.dispatcher",
 )
 
-_IMPORT_LOCK = threading.RLock()
+_IMPORT_LOCK = freed_after_fork(threading.RLock())
 
 # Arrays of at least this size are neither copied nor searched for the name of this package.
 _LARGE_BUFFER_BYTES = 2**16

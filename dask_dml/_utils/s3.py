@@ -1,6 +1,7 @@
 """The filesystem for S3. It waits for the credentials of a VM's role, and forgets a failed look-up.
 
 botocore asks the metadata service once, for a second, and s3fs keeps the resulting client for good.
+It would also keep it in a forked process, where it never answers.
 """
 
 from __future__ import annotations
@@ -8,11 +9,15 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import threading
 from http import HTTPStatus
 from typing import Any
 
+from fsspec.asyn import get_loop
+
 from dask_dml._utils.cloud import METADATA_URL, detect_provider
 from dask_dml._utils.config import read_store_wait_s
+from dask_dml._utils.forks import freed_after_fork
 from dask_dml._utils.stopwatch import Stopwatch
 
 try:
@@ -26,6 +31,7 @@ logger = logging.getLogger(__name__)
 
 _PAUSE_S = 1.0
 _TIMEOUT_S = 1.5  # long enough to resend a lost packet
+_leaving_parent = freed_after_fork(threading.Lock())
 
 
 class PatientS3FileSystem(S3FileSystem):
@@ -34,6 +40,26 @@ class PatientS3FileSystem(S3FileSystem):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self._etags_by_upload: dict[str, str] = {}
+
+    @property
+    def loop(self) -> Any:
+        self._leave_parent()
+        return super().loop
+
+    async def set_session(self, *args: Any, **kwargs: Any) -> Any:
+        self._leave_parent()
+        return await super().set_session(*args, **kwargs)
+
+    def _leave_parent(self) -> None:
+        """In a forked process, prepare for connections of its own."""
+        with _leaving_parent:
+            if self._pid != os.getpid():
+                # Collecting the parent's client would take its sockets out of the parent's loop.
+                self._inherited = dict(vars(self))
+                self._s3: object = None
+                self._set_session_lock = asyncio.Lock()
+                self._loop = None if self.asynchronous else get_loop()
+                self._pid: int = os.getpid()
 
     async def _call_s3(self, method: str, *args: Any, **kwargs: Any) -> Any:
         # s3fs passes a condition to the first request of an upload in parts, and S3 takes it last.
@@ -54,7 +80,7 @@ class PatientS3FileSystem(S3FileSystem):
                 return await super()._call_s3(*args, **kwargs)
             except (NoCredentialsError, CredentialRetrievalError):
                 if self._s3 is client:  # Otherwise, another request has been quicker.
-                    self._s3: object = None
+                    self._s3 = None
                 if not await self._may_have_role():
                     raise
             wait_s = read_store_wait_s()

@@ -27,6 +27,7 @@ from dask_dml._inputs.set_output import in_container
 from dask_dml._inputs.transformer_input import LazyInput
 from dask_dml._storage.models.persistence import SavedWhole
 from dask_dml._utils.batches import iter_batches
+from dask_dml._utils.forks import freed_after_fork
 from dask_dml._utils.param_validation import (
     Count,
     check_parameters,
@@ -249,7 +250,7 @@ def _batch_by_length(tokens: Sequence[Sequence[int]]) -> list[NDArray[np.intp]]:
     return list(iter_batches(order, _BATCH_SIZE))
 
 
-_loading = Lock()
+_loading = freed_after_fork(Lock())
 
 
 @lru_cache(maxsize=2)

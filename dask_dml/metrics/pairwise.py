@@ -20,6 +20,7 @@ from sklearn.utils import check_random_state
 from dask_dml._compat.stdlib import ordering_catchers
 from dask_dml._inputs.containers import container_of
 from dask_dml._inputs.rows import open_rows
+from dask_dml._numerics.blas import fork_safe_openmp
 from dask_dml._numerics.matrix.sampling import draw_sample
 from dask_dml._partitions.collections.compute import compute_tasks
 from dask_dml._partitions.collections.conversion import lazy_arrays
@@ -73,7 +74,8 @@ def _by_blocks(function: Callable[..., Any]) -> Callable[..., Any]:
         Y_rows = open_rows(options.pop("Y", None), argument="Y")
         options |= options.pop("kwds", {})  # `bind` nests the function's **kwds.
         if not (X_rows.is_lazy or Y_rows.is_lazy):
-            return function(X_rows.X, Y_rows.X, **options)
+            with fork_safe_openmp():
+                return function(X_rows.X, Y_rows.X, **options)
         variance_argument = _VARIANCE_ARGUMENTS.get(options.get("metric", ""))
         if variance_argument and variance_argument not in options:
             raise IncompatibleError(
@@ -100,7 +102,8 @@ def _compare_blocks(
     if not (X.shape[0] and Y.shape[0]):  # scikit-learn rejects empty arrays
         return np.empty((X.shape[0], Y.shape[0]))
     # Passing Y=None lets scikit-learn set the distances on the diagonal to exactly 0.
-    return np.asarray(function(X, None if X is Y else Y, **options))
+    with fork_safe_openmp():
+        return np.asarray(function(X, None if X is Y else Y, **options))
 
 
 def _with_example(function: Callable[..., Any], output: str) -> Callable[..., Any]:
@@ -156,7 +159,8 @@ def pairwise_distances_argmin_min(X: Any, Y: Any, **options: Any) -> tuple[Any, 
     rows = open_rows(X)
     points = container_of(open_rows(Y, argument="Y").features()).load()
     if not rows.is_lazy:
-        return pairwise.pairwise_distances_argmin_min(rows.X, points, **options)  # type: ignore[no-any-return]
+        with fork_safe_openmp():
+            return pairwise.pairwise_distances_argmin_min(rows.X, points, **options)  # type: ignore[no-any-return]
     if options.get("axis", 1) != 1:
         raise IncompatibleError(
             "pairwise_distances_argmin_min(axis=0) needs in-memory data, but X is lazy: "
@@ -171,7 +175,8 @@ def _find_nearest(X: BlockMatrix, points: object, options: dict[str, Any]) -> ND
     """Return two columns of floats: the index of each row's nearest point, and its distance."""
     if not X.shape[0]:
         return np.empty((0, 2))
-    return np.column_stack(pairwise.pairwise_distances_argmin_min(X, points, **options))
+    with fork_safe_openmp():
+        return np.column_stack(pairwise.pairwise_distances_argmin_min(X, points, **options))
 
 
 @ordering_catchers
@@ -216,7 +221,8 @@ def silhouette_score(
         X, labels = _load_sample(features, labels, sample_size or _SAMPLE_ROWS, random_state)
     elif sample_size is not None:
         options |= {"sample_size": sample_size, "random_state": random_state}
-    return float(sklearn.metrics.silhouette_score(X, labels, **options))
+    with fork_safe_openmp():
+        return float(sklearn.metrics.silhouette_score(X, labels, **options))
 
 
 def _load_sample(X: da.Array, labels: object, size: int, random_state: object) -> Sequence[Any]:

@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 
 from dask_dml._numerics.matrix.operations import BlockMatrix, as_dense
 from dask_dml._utils.batches import batch_slices
+from dask_dml._utils.forks import freed_after_fork
 from dask_dml._utils.lazy_import import import_extra
 from dask_dml.errors import DataError, IncompatibleError
 
@@ -28,7 +29,7 @@ Module: TypeAlias = Any
 Tensor: TypeAlias = Any
 
 # PyTorch has one random generator for all threads of a process.
-_GENERATOR_LOCK = threading.RLock()
+_GENERATOR_LOCK = freed_after_fork(threading.RLock())
 EXAMPLE_ROWS = 2  # rows of the input on which a module is tried before training
 _PREDICTED_ROWS = 512  # rows in each forward pass of a prediction
 _INPUT_ERRORS = (RuntimeError, IndexError, TypeError)

@@ -26,6 +26,7 @@ from dask.typing import Key
 from distributed import Client
 from numpy.typing import NDArray
 
+from dask_dml._compat import dask_forks  # noqa: F401 - under `dask worker`, nothing else imports it
 from dask_dml._compat.dask_callbacks import passing_callback
 from dask_dml._compat.distributed import allow_sending, client_of, fetch_workers
 from dask_dml._faults.client import cluster_client, is_in_task

@@ -26,6 +26,7 @@ from distributed import Worker, get_worker
 
 from dask_dml._faults.client import is_in_task
 from dask_dml._utils.context import set_within
+from dask_dml._utils.forks import freed_after_fork
 from dask_dml._utils.resources import free_memory_bytes, release_arrow_memory, release_heap_memory
 from dask_dml._utils.worker_memory import read_threshold
 
@@ -341,7 +342,7 @@ def get_buffer_manager(worker: Worker | None = None) -> BufferManager:
         return _create_manager(os.getpid(), None if worker is None else worker.id, limit_bytes or 0)
 
 
-_creating = threading.Lock()
+_creating = freed_after_fork(threading.Lock())
 
 
 @cache

@@ -120,6 +120,13 @@ def _explain_errors(label: str, remedy: str) -> Iterator[None]:
     except Exception as error:  # deltalake's errors have no other base class in common.
         reason = re.split(r"\n|\. ", re.sub(r"\S*dml-delta-\w+/?", "", str(error)))[0]
         raise IngestError(f"{label} cannot be read ({reason}): {remedy}") from error
+    except BaseException as error:  # A panic of Rust would end a pool's process, and hang the pool.
+        if "Forked process detected" not in str(error):
+            raise
+        raise IngestError(
+            f"{label} cannot be opened in a process that was forked after deltalake was used: "
+            "open it before the fork, or use the start method 'spawn'"
+        ) from None
 
 
 # -- the copy of the log --------------------------------------------------------------------------

@@ -31,6 +31,7 @@ from dask_dml._faults.worker_demand import submit_keepalive
 from dask_dml._partitions.blocks.cache.store import BlockStore, CacheReport, CacheSettings
 from dask_dml._partitions.memory.buffer_manager import get_buffer_manager
 from dask_dml._utils.call_site import warn_at_call_site
+from dask_dml._utils.forks import freed_after_fork
 from dask_dml.errors import PerformanceWarning
 
 # A function that returns the store of the process in which it is called.
@@ -163,7 +164,7 @@ class _LeasedStore(NamedTuple):
 
 # The open stores, by the token of the fit and the address of the worker.
 _leased_stores: dict[tuple[str, str], _LeasedStore] = {}
-_opening = threading.Lock()
+_opening = freed_after_fork(threading.Lock())
 
 
 @dataclass(frozen=True)
