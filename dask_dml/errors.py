@@ -36,6 +36,8 @@ from traceback import walk_tb
 
 import dask
 
+from dask_dml._escapes import escape_controls
+
 __all__ = [
     "BudgetError",
     "ClusterError",
@@ -87,6 +89,9 @@ class DaskDMLError(Exception):
     ...     print(type(error).__name__)
     DataError
     """
+
+    def __str__(self) -> str:
+        return escape_controls(super().__str__())
 
 
 class _InputError(DaskDMLError):
@@ -416,7 +421,7 @@ class FitError(DaskDMLError, RuntimeError):
         self.worker = worker
 
     def __str__(self) -> str:
-        return str(self.args[0])
+        return escape_controls(str(self.args[0]))
 
 
 class DataWarning(UserWarning):

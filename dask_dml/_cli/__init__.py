@@ -7,14 +7,14 @@ with commands that do.
 
 from __future__ import annotations
 
-import io
-import sys
+import traceback
 from importlib import import_module
 from typing import Any
 
 import click
 
 from dask_dml._cli.error_text import format_for_command, list_user_errors, print_error
+from dask_dml._cli.terminal import escape_output
 from dask_dml._compat.stdlib import showing_warnings
 
 
@@ -132,23 +132,28 @@ class Commands(click.Group):
             command = self.get_command(ctx, ctx.invoked_subcommand or "")
             return format_for_command(message, _load(command))
 
-        if isinstance(sys.stdout, io.TextIOWrapper):
-            # On Windows, a redirected stream cannot encode all the names that columns may have.
-            sys.stdout.reconfigure(errors="backslashreplace")
+        def show_warning(message: object) -> None:
+            click.echo(f"Warning: {reword(message)}", err=True)
+
+        ctx.color = True  # Click would drop some escape codes from a name, which we show as text.
         as_json = "--json" in ctx.args  # A usage error can occur before the option is parsed.
-        with showing_warnings(lambda message: click.echo(f"Warning: {reword(message)}", err=True)):
+        with escape_output(), showing_warnings(show_warning):
             try:
                 return super().invoke(ctx)
-            except BrokenPipeError:  # Click exits quietly if a reader such as `head` has left.
-                raise
+            except (BrokenPipeError, click.Abort, click.exceptions.Exit):
+                raise  # Click exits quietly, also if a reader such as `head` has left.
             except click.UsageError as error:
                 if as_json:
                     print_error(error, error.format_message())
-                raise
+                error.show()
+                ctx.exit(error.exit_code)
             except list_user_errors() as error:
                 if as_json:
                     print_error(error, reword(error))
                 click.echo(f"Error: {reword(error)}", err=True)
+                ctx.exit(1)
+            except Exception:  # noqa: BLE001 - Python would print it without escapes
+                traceback.print_exc()
                 ctx.exit(1)
 
 

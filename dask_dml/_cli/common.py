@@ -14,6 +14,8 @@ import dask
 from distributed import Client, LocalCluster, Security
 
 from dask_dml._cli.gateway import connect_to_gateway
+from dask_dml._cli.terminal import escape_output
+from dask_dml._escapes import escape_cell
 from dask_dml._faults.scope import Scope
 from dask_dml._numerics.blas import blas_environment
 from dask_dml._storage.remote_access import explain_access_errors
@@ -159,6 +161,8 @@ def open_cluster(scheduler: str | None, n_workers: int | None, **options: Any) -
             if scheduler.startswith("gateway://"):
                 cluster = opened.enter_context(connect_to_gateway(scheduler))
         client = opened.enter_context(Client(cluster))
+        if scheduler is None:
+            client.register_worker_callbacks(escape_output)  # They share our terminal.
         opened.enter_context(Scope())  # supervises the computations of the command
         if find_spec("bokeh") is not None:
             print_status(f"dashboard: {client.dashboard_link}")
@@ -229,4 +233,4 @@ def _text(value: object) -> str:
         return shorten_list(items, _NAMES_SHOWN) or "none"
     if isinstance(value, dict):
         return "; ".join(f"{name}: {_text(item)}" for name, item in value.items())
-    return str(value)
+    return escape_cell(str(value))

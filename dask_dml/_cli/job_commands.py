@@ -6,6 +6,7 @@ import click
 import pandas as pd
 
 from dask_dml._cli.common import output_options, print_result, scheduler_option, use_scheduler
+from dask_dml._escapes import escape_cell
 from dask_dml._jobs.lookup import attach, jobs
 
 
@@ -27,7 +28,7 @@ def jobs_command(scheduler: str) -> None:
 
 def _format_table(table: pd.DataFrame) -> str:
     """Align columns of text on the left, which pandas does not offer."""
-    rows = [tuple(table.columns), *table.itertuples(index=False)]
+    rows = [tuple(table.columns), *table.map(escape_cell).itertuples(index=False)]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     return "\n".join("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)
 

@@ -6,6 +6,7 @@ import textwrap
 
 from sklearn.base import BaseEstimator
 
+from dask_dml._escapes import escape_cell
 from dask_dml._inputs.raw_input import get_raw_columns
 from dask_dml._utils.objects import shorten_list
 from dask_dml._utils.pipelines import get_wrapped, iter_steps, iter_unwrapped_steps, walk_steps
@@ -76,4 +77,5 @@ def _is_given(value: object) -> bool:
 
 
 def _wrap(label: str, value: object, width: int) -> str:
-    return textwrap.fill(f"{label:<{width}}  {value}", _WIDTH, subsequent_indent=" " * (width + 2))
+    line = f"{escape_cell(label):<{width}}  {escape_cell(str(value))}"
+    return textwrap.fill(line, _WIDTH, subsequent_indent=" " * (width + 2))

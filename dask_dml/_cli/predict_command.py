@@ -19,6 +19,7 @@ from dask_dml._cli.common import (
     output_options,
     overwrite_option,
     print_result,
+    print_status,
     stores_argument,
     use_cluster,
 )
@@ -32,6 +33,7 @@ from dask_dml._partitions.collections.compute import to_parts
 from dask_dml._partitions.memory.task_gate import gating_local_tasks
 from dask_dml._storage.models.persistence import load_model
 from dask_dml._tables.readers.read_frame import are_table_files
+from dask_dml._utils.csv_text import describe_escapes
 from dask_dml._utils.paths import without_secrets
 from dask_dml._utils.pipelines import is_wrapper, iter_steps, walk_steps
 from dask_dml._utils.resources import n_cores
@@ -57,7 +59,7 @@ def _parse_out(value: str) -> str:
     help="Output file or URL; its extension selects the format: .csv, .parquet or .npy.",
 )
 @click.option("--proba", is_flag=True, help="Also write the probability of each class.")
-@columns_option("--keep", "Column of the input files to copy to the output unchanged.")
+@columns_option("--keep", "Column of the input files to copy to the output.")
 @click.option(
     "--on-mismatch",
     type=click.Choice(["warn", "raise"]),
@@ -80,6 +82,8 @@ def predict_command(
     CSV and Parquet output has the columns id (if the dataset has ids), prediction and, with
     --proba, proba_CLASS for each class. NPY output has the predictions, shape (n,), or with --proba
     the probabilities, shape (n, K), in the order of the model's classes.
+
+    In CSV, text that a spreadsheet would run as a formula gets an apostrophe before it.
     """
     holds_single_array = Path(out).suffix.lower() == ".npy"
     if keep and holds_single_array:
@@ -125,8 +129,12 @@ def predict_command(
             )
     frames = (prediction_frame(block, proba_names) for block in _compute(outputs))
     with track_call(predictor.predict):
-        n_rows = write_frames(out, frames)
-    print_result({"predictions": without_secrets(out), "n_rows": n_rows})
+        n_rows, n_escaped = write_frames(out, frames)
+    result = {"predictions": without_secrets(out), "n_rows": n_rows}
+    if n_escaped:
+        print_status(f"{describe_escapes(n_escaped, without_secrets(out))}; .parquet stays exact")
+        result["escaped_cells"] = n_escaped
+    print_result(result)
 
 
 def _apply_transformers(model: BaseEstimator, rows: Any) -> tuple[BaseEstimator, Any]:

@@ -13,6 +13,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from dask_dml._storage.zarr.commit import atomic_path
+from dask_dml._utils.csv_text import format_csv
 from dask_dml.errors import DataError
 
 
@@ -31,8 +32,8 @@ def prediction_frame(block: dict[str, Any], labels: list[str]) -> pd.DataFrame:
     return pd.DataFrame(columns)
 
 
-def write_frames(path: str | Path, frames: Iterator[pd.DataFrame]) -> int:
-    """Write a stream of DataFrames to a single file, and return the total number of rows.
+def write_frames(path: str | Path, frames: Iterator[pd.DataFrame]) -> tuple[int, int]:
+    """Write a stream of DataFrames to one file; return the numbers of rows and of escaped cells.
 
     The path or URL must end in .csv, .parquet or .npy. An existing file is replaced only once the
     new one is complete. A .npy file gets only the "prediction" column, with shape (n,). If there is
@@ -47,14 +48,18 @@ def write_frames(path: str | Path, frames: Iterator[pd.DataFrame]) -> int:
         return frame
 
     with atomic_path(path) as temporary:
-        WRITERS[Path(path).suffix.lower()](temporary, map(count, frames))
-    return sum(lengths)
+        n_escaped = WRITERS[Path(path).suffix.lower()](temporary, map(count, frames))
+    return sum(lengths), n_escaped or 0
 
 
-def _write_csv(path: Path, frames: Iterator[pd.DataFrame]) -> None:
+def _write_csv(path: Path, frames: Iterator[pd.DataFrame]) -> int:
+    n_escaped = 0
     with path.open("w", encoding="utf-8", newline="") as file:
         for i, frame in enumerate(frames):
-            frame.to_csv(file, index=False, header=i == 0)
+            text, n_formulas = format_csv(frame, header=i == 0)
+            file.write(text)
+            n_escaped += n_formulas
+    return n_escaped
 
 
 def _write_parquet(path: Path, frames: Iterator[pd.DataFrame]) -> None:
@@ -80,7 +85,8 @@ def _write_npy(path: Path, frames: Iterator[pd.DataFrame]) -> None:
     np.save(path, values)
 
 
-WRITERS: dict[str, Callable[[Path, Iterator[pd.DataFrame]], None]] = {
+# A format that cannot keep all text as it is returns the number of cells that it has changed.
+WRITERS: dict[str, Callable[[Path, Iterator[pd.DataFrame]], int | None]] = {
     ".csv": _write_csv,
     ".parquet": _write_parquet,
     ".npy": _write_npy,

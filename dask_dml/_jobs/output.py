@@ -71,6 +71,7 @@ from dask_dml._storage.zarr.locations import (
 )
 from dask_dml._storage.zarr.overwrite import SYSTEM_FILE, check_outside_stores
 from dask_dml._utils.config import resolve_path
+from dask_dml._utils.csv_text import describe_escapes, format_csv
 from dask_dml._utils.job_statuses import CANCELLED, FAILED, FINISHED, RUNNING
 from dask_dml._utils.threads import repeating
 from dask_dml._utils.version import __version__
@@ -444,8 +445,10 @@ class OutputWriter:
         try:
             self._check_lease()
             if hasattr(fitted, "best_estimator_"):
-                scores = pd.DataFrame(fitted.cv_results_).to_csv(index=False)
+                scores, n_escaped = format_csv(pd.DataFrame(fitted.cv_results_))
                 _write_file(self._location, SCORES_FILE, self.output.redact(scores))
+                if n_escaped:
+                    logger.warning(describe_escapes(n_escaped, SCORES_FILE))
             # What this may overwrite is the half-written model of a driver that was killed.
             save(get_saved_part(fitted), self._location.at(MODEL_FOLDER), overwrite=True)
         except Exception as error:  # noqa: BLE001 - no error may cost the fitted model

@@ -12,6 +12,7 @@ from contextvars import copy_context
 from typing import TYPE_CHECKING, Any, TextIO
 
 from dask_dml._engine.loop import Event, FitEnded, FitStarted, RoundEnded, RunSpec, StageStarted
+from dask_dml._escapes import escape_controls
 from dask_dml._monitoring.history import format_steps_done
 from dask_dml._utils.config import DELAY_S, is_in_notebook
 from dask_dml._utils.threads import start_thread
@@ -103,14 +104,15 @@ class ProgressBar:
         self._is_in_rounds = True
 
     def _show_stage(self, bar: tqdm[Any], event: StageStarted) -> None:
+        what = escape_controls(event.what)
         if self._is_in_rounds:
-            bar.set_postfix_str(event.what, refresh=False)
+            bar.set_postfix_str(what, refresh=False)
         else:
             bar.bar_format = _ROUNDS_FORMAT if event.n_total else _STAGE_FORMAT
             bar.n = 100.0 * event.n_done / max(event.n_total, 1)
             self._steps_done = format_steps_done(event)
             bar.set_postfix_str(self._steps_done, refresh=False)
-            bar.set_description_str(f"{event.estimator}, {event.what}", refresh=False)
+            bar.set_description_str(f"{event.estimator}, {what}", refresh=False)
         _redraw(bar)
 
     def _show_round(self, bar: tqdm[Any], event: RoundEnded) -> None:
@@ -146,7 +148,7 @@ class ProgressBar:
             estimator, _, _stage = bar.desc.partition(",")
             bar.set_description_str(estimator, refresh=False)
             bar.bar_format = _ROUNDS_FORMAT
-        text = event.reason
+        text = escape_controls(event.reason)
         if math.isfinite(event.gap):
             text += f", at most {event.gap:.0e} above the optimum"
         bar.set_postfix_str(text, refresh=False)
@@ -244,7 +246,8 @@ class _BarHandler(logging.Handler):
             logger.removeFilter(_should_log)
 
     def emit(self, record: logging.LogRecord) -> None:
-        self._context.copy().run(self._bar.write, record.getMessage(), file=_stream())
+        message = escape_controls(record.getMessage())
+        self._context.copy().run(self._bar.write, message, file=_stream())
 
     def _tick(self) -> None:
         """Redraw the bar regularly, so that its clock keeps running during long rounds."""
@@ -269,4 +272,5 @@ def _should_log(record: logging.LogRecord) -> bool:
 
 def _stream() -> TextIO:
     """Return the stream to draw on. Notebooks get stdout, since they show stderr as an error."""
-    return sys.stdout if is_in_notebook() else sys.stderr
+    stream = sys.stdout if is_in_notebook() else sys.stderr
+    return getattr(stream, "unescaped", stream)  # Our commands would escape the cursor's moves.

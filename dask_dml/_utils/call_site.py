@@ -8,6 +8,7 @@ import warnings
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
 
+from dask_dml._escapes import escape_controls
 from dask_dml._utils.context import set_within
 from dask_dml._utils.objects import shorten_text
 
@@ -40,7 +41,7 @@ def relay_warning(message: str, category: type[Warning]) -> None:
     wording = _NAME_OR_NUMBER.sub(r"\g<name>", message)
     if given is not None and wording in given:
         return
-    warnings.warn(message, category, stacklevel=_count_library_frames() + 1)
+    warnings.warn(escape_controls(message), category, stacklevel=_count_library_frames() + 1)
     if given is not None:  # A warning that is raised as an error must be raised each time.
         given.add(wording)
 

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import html
 import math
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from typing import Any
 
 import numpy as np
 import pandas as pd
+
+from dask_dml._escapes import escape_cell, escape_controls
 
 _format_number = "{:.4g}".format
 
@@ -24,12 +26,13 @@ class Printed:
         raise NotImplementedError
 
     def __repr__(self) -> str:
-        return "\n\n".join(
-            part if isinstance(part, str) else self._as_text(part) for part in self._parts()
-        )
+        texts = (part if isinstance(part, str) else self._as_text(part) for part in self._parts())
+        return escape_controls("\n\n".join(texts))
 
     def _as_text(self, table: pd.DataFrame) -> str:
-        text = table[: self._max_rows].to_string(float_format=_format_number)
+        # Names are escaped before pandas aligns them.
+        shown = table[: self._max_rows].rename(index=_escape_name, columns=_escape_name)
+        text = shown.to_string(float_format=_format_number)
         n_hidden = len(table[self._max_rows :]) if self._max_rows else 0
         return f"{text}\n... and {n_hidden:,} more rows" if n_hidden else text
 
@@ -40,6 +43,10 @@ class Printed:
         if isinstance(part, str):
             return f'<p style="white-space: pre-wrap">{html.escape(part)}</p>'
         return part[: self._max_rows].to_html(float_format=_format_number)
+
+
+def _escape_name(name: Hashable) -> Hashable:
+    return escape_cell(name) if isinstance(name, str) else name
 
 
 def plain_json(value: object) -> Any:

@@ -16,6 +16,7 @@ from uuid import uuid4
 from distributed import Client, get_worker
 
 from dask_dml._compat.distributed import warn_clients
+from dask_dml._escapes import escape_controls
 from dask_dml._faults.client import current_client, is_in_task
 from dask_dml._utils.call_site import MAX_WARNING_CHARS, get_call_site, given_warnings
 from dask_dml._utils.objects import shorten_reprs, shorten_text, without_keys
@@ -217,7 +218,7 @@ def _warn_of_columns(
 
 
 def _warn(message: str, caller: tuple[str, int]) -> None:
-    message = shorten_text(message, MAX_WARNING_CHARS)
+    message = shorten_text(escape_controls(message), MAX_WARNING_CHARS)
     if is_in_task():
         warn_clients(get_worker(), message, DataWarning)
     else:

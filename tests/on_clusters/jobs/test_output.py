@@ -39,6 +39,7 @@ from dask_dml.errors import (
     StoreExistsError,
     StoreFormatError,
 )
+from dask_dml.impute import SimpleImputer
 from dask_dml.linear_model import LogisticRegression, Ridge, SGDRegressor
 from dask_dml.model_selection import GridSearchCV, RandomizedSearchCV
 from dask_dml.neural_network import TorchRegressor
@@ -206,6 +207,17 @@ def test_a_full_disk_keeps_the_model_on_the_cluster_and_a_searchs_draws(output, 
     assert [*continued.cv_results_["mean_fit_time"]] == [*kept.cv_results_["mean_fit_time"]]
     np.testing.assert_array_equal(dml.load_model(output).coef_, kept.best_estimator_.coef_)
     assert len(pd.read_csv(output / "cv_results.csv")) == 2
+
+
+@pytest.mark.usefixtures("threaded")
+def test_the_scores_of_a_search_hold_no_formula(output):
+    pipeline = make_pipeline(SimpleImputer(), Ridge())
+    search = RandomizedSearchCV(pipeline, {"simpleimputer__fill_value": ["=1+1"]}, n_iter=1, cv=2)
+    job = dml.submit(search, X, Y, output=output)
+    job.result()
+    scores = pd.read_csv(output / "cv_results.csv")
+    assert scores["param_simpleimputer__fill_value"].tolist() == ["'=1+1"]
+    assert "before 1 cell of cv_results.csv" in job.logs()
 
 
 @pytest.mark.usefixtures("threaded")
