@@ -14,6 +14,7 @@ import dask.dataframe as dd
 import numpy as np
 import pandas as pd
 
+from dask_dml._faults.client import ignoring_cluster
 from dask_dml._storage.zarr.commit import atomic_path
 from dask_dml._tables.write_tables import write_tables
 from dask_dml.errors import StoreExistsError
@@ -201,7 +202,8 @@ def write(
         path: dd.from_pandas(X.assign(late=y), npartitions=ROW_BLOCKS)
         for path, X, y in ((train, data.train_X, data.train_y), (test, data.test_X, data.test_y))
     }
-    write_tables(frames, overwrite, scheduler="threads")  # The folder is on this machine.
+    with ignoring_cluster():  # The rows and the folder are on this machine.
+        write_tables(frames, overwrite, scheduler="threads")
     with atomic_path(report_file) as temporary:
         temporary.write_text(json.dumps(asdict(data.report), indent=2) + "\n", encoding="utf-8")
     return train, test, data.report
