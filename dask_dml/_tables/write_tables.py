@@ -20,6 +20,8 @@ import pyarrow.parquet as pq
 from fsspec.implementations.local import LocalFileSystem
 
 from dask_dml._faults.scope import using_cluster
+from dask_dml._storage.zarr.commit import FileRevision
+from dask_dml._storage.zarr.locations import resolve_location
 from dask_dml._storage.zarr.overwrite import check_no_store
 from dask_dml._tables.readers.listing import SUFFIXES, plain_suffix
 from dask_dml._utils.paths import without_secrets
@@ -31,6 +33,8 @@ if TYPE_CHECKING:
 
 _MARK = {b"written_by": b"dask_dml"}
 _PART = re.compile(r"part\.\d+\.parquet")
+# Many files cannot be replaced in one step, so writers race for this one first.
+_CLAIM = ".dml-writer"
 _DRAFT = re.compile(r"\.dml-[0-9a-f]{32}")
 # Dask would read the files of a hidden folder too, if their names ended in .parquet.
 _UNFINISHED = ".partial"
@@ -53,7 +57,7 @@ def write_tables(
             folder.write_draft(frame, scheduler)
         n_rows = [folder.count_drafted_rows() for folder in folders]
         for folder in folders:
-            folder.check_unchanged()
+            drafts.enter_context(folder.claiming())
         for folder in folders:
             folder.commit()
     return n_rows
@@ -68,6 +72,7 @@ class _TableFolder:
         self._filesystem, path = open_filesystem(url)
         self._path = path.rstrip("/")
         self._draft = f"{self._path}/.dml-{uuid.uuid4().hex}"
+        self._claim = FileRevision.read(resolve_location(url).at(_CLAIM))
         self._old_parts = self._list_tables()
         self._is_new = not self._filesystem.exists(path)
         if obstacle := self._describe_obstacle():
@@ -164,12 +169,26 @@ class _TableFolder:
             )
         return sum(footer.num_rows for footer in map_requests(self._read_footer, paths))
 
-    def check_unchanged(self) -> None:
-        if self._list_tables() != self._old_parts:
-            raise StoreExistsError(
-                f"the tables in {self._url} have changed during this call, so they are left "
-                "alone: wait for the other writer, or choose another name"
-            )
+    @contextmanager
+    def claiming(self) -> Iterator[None]:
+        """Become the only writer that may move files here, if the tables are still the same."""
+        with self._claim.drafting() as new:
+            new.write_text(self._draft.rpartition("/")[-1])
+            if not self._claim.commit(new):
+                raise self._overtaken_error()
+        try:
+            if self._list_tables() != self._old_parts:
+                raise self._overtaken_error()
+            yield
+        finally:
+            with suppress(OSError):
+                self._filesystem.rm_file(f"{self._path}/{_CLAIM}")
+
+    def _overtaken_error(self) -> StoreExistsError:
+        return StoreExistsError(
+            f"the tables in {self._url} have changed during this call, so they are left alone: "
+            "wait for the other writer, or choose another name"
+        )
 
     def commit(self) -> None:
         """Move the new files into place, and then remove what is left of earlier calls."""

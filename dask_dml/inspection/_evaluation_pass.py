@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from copy import copy
 from dataclasses import dataclass, replace
+from datetime import UTC
 from functools import partial
 from operator import call, getitem
 from typing import Any, NamedTuple, TypeVar, cast
@@ -32,6 +33,7 @@ from dask_dml._numerics.matrix.operations import as_dense
 from dask_dml._partitions.collections.conversion import as_standard, lazy_arrays
 from dask_dml._partitions.collections.dask_arrays import align_row_chunks, known_lengths
 from dask_dml._partitions.collections.dask_frames import open_blocks, unchanged
+from dask_dml._partitions.values.dates import name_zone
 from dask_dml._partitions.values.dtypes import (
     NUMBER,
     TIME,
@@ -139,7 +141,7 @@ class FittedSteps:
             return read_times(column, encoder.zone, encoder.form)
         if kind_of(column) != TIME:
             return None
-        return read_times(column, str(getattr(column.dtype, "tz", None) or "UTC"))
+        return read_times(column, name_zone(getattr(column.dtype, "tz", None) or UTC))
 
     def read_numbers(self, column: pd.Series[Any]) -> Array | None:
         """Return a column as floats, or None if it is not numeric."""

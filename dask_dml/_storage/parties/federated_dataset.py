@@ -17,6 +17,7 @@ from numpy.typing import ArrayLike, NDArray
 from scipy.sparse import issparse
 
 from dask_dml._compat.dask_arrays import recast
+from dask_dml._escapes import escape_cell
 from dask_dml._faults.client import has_cluster
 from dask_dml._numerics.matrix.categorical import coded_row_nbytes
 from dask_dml._numerics.matrix.operations import as_dense, stack_columns
@@ -501,7 +502,7 @@ class OwnedDataset(JoinedDataset):
     def __repr__(self) -> str:
         shape, blocks, target = self._facts().values()
         owners = join_reprs(party.name for party in self.owners)
-        return f"<OwnedDataset of {owners}: {shape}, {blocks}, target {target}>"
+        return escape_cell(f"<OwnedDataset of {owners}: {shape}, {blocks}, target {target}>")
 
     def _facts(self) -> dict[str, str]:
         widths = " + ".join(f"{width:,}" for width in self.grid.column_chunks)
@@ -672,7 +673,7 @@ class JoinedRows(JoinedDataset):
 
     def __repr__(self) -> str:
         rows = " + ".join(f"{len(span):,} of {name!r}" for name, span in self.party_rows.items())
-        return (
+        return escape_cell(
             f"<JoinedRows: {rows} rows x {self.n_columns:,} columns, "
             f"{len(self.grid.row_chunks)} blocks, target {self.target or 'y'}>"
         )
@@ -734,10 +735,16 @@ def require_target(dataset: BaseDataset) -> da.Array:
             f"none of the stores {dataset.url} has a target, which is needed to fit or evaluate a "
             "model: write one of them with y, or add the store of the party that holds the target"
         )
+    if dataset.y is None and dataset.ids is None:
+        raise DataError(
+            f"{dataset.url} has no target, which is needed to fit or evaluate this model: pass y, "
+            "or copy the store with one, as in ingest(store, new_store, target='column')"
+        )
     if dataset.y is None:
         raise DataError(
             f"{dataset.url} has features and ids and no target: open it together with the store of "
-            "the party that holds the target, open_dataset([store, other], join='id')"
+            "the party that holds the target, open_dataset([store, other], join='id'), or copy it "
+            "with one, as in ingest(store, new_store, target='column')"
         )
     return dataset.y
 

@@ -18,9 +18,10 @@ import dask.array as da
 import numpy as np
 from numpy.typing import NDArray
 
+from dask_dml._escapes import escape_cell
 from dask_dml._partitions.blocks.parties.access import (
-    access_error,
     are_amounts,
+    require_access,
     require_enough_rows,
 )
 from dask_dml._partitions.collections.base_dataset import BaseDataset
@@ -103,7 +104,7 @@ class Dataset(BaseDataset):
     url : str
     owner : str or None
         The party whose workers alone may read the arrays and the sample. It is set only in the
-        datasets that `open_dataset` joins with ``owners=`` on a cluster.
+        datasets that `open_dataset` joins with ``owners=``.
     sample : Sample
         A small random sample of the rows, read on first access.
 
@@ -268,7 +269,7 @@ class Dataset(BaseDataset):
         from dask_dml._storage.zarr.rechunk import repartition
 
         if self.owner is not None:
-            raise access_error(self.owner)  # now, before an unfinished copy is left behind
+            require_access(self.owner)  # now, before an unfinished copy is left behind
         reuses_options = storage_options is None and self._location.has_url(store)
         location = self._location if reuses_options else resolve_location(store, storage_options)
         features = self._features
@@ -302,7 +303,7 @@ class Dataset(BaseDataset):
         down, across = self.grid.shape
         names = self.unencoded_columns
         unencoded = f", dates or text in {shorten_list(names)}" if names else ""
-        return (
+        return escape_cell(
             f"<Dataset {self.url}: {self.n_rows:,} rows x {self.n_columns:,} columns "
             f"{self._features.dtype}, {self.layout} {down} x {across} blocks, "
             f"target {self.described_target}{unencoded}>"

@@ -19,6 +19,7 @@ import pandas as pd
 import scipy.sparse
 from dask.delayed import delayed
 
+from dask_dml._escapes import escape_controls
 from dask_dml._partitions.collections.chunking import Layout
 from dask_dml._partitions.collections.dask_frames import (
     arrays_from_partitions,
@@ -617,7 +618,8 @@ def _check_missing(summary: TableSummary, roles: ColumnRoles, missing: Missing, 
             f"{label} has missing values in every row: {listed}. Leave out columns with drop=[...]"
         )
     dropped = f"{n_rows - n_complete:,} of {n_rows:,}"
-    logger.warning("%s: %s rows are left out, since values are missing: %s", label, dropped, listed)
+    message = f"{label}: {dropped} rows are left out, since values are missing: {listed}"
+    logger.warning(escape_controls(message))
 
 
 def _describe_columns(

@@ -17,6 +17,7 @@ import numpy as np
 import pandas as pd
 import pytest
 from support.slow_s3 import slow_bucket
+from support.tiers import soak
 from support.writers import write_forever
 
 import dask_dml as dml
@@ -278,11 +279,13 @@ def test_an_upload_in_parts_keeps_its_condition(bucket, monkeypatch):
 # -- processes, some of which are killed -----------------------------------------------------------
 
 
+@pytest.mark.each_value
 @pytest.mark.exhaustive
+@pytest.mark.parametrize("n_rounds", [5, soak(50)])
 @pytest.mark.parametrize("root", ["folder", "bucket"], indirect=True)
 @pytest.mark.parametrize("n_processes", [2, 4])
 @pytest.mark.parametrize("action", ["append", "ingest", "m.zarr", "m.zip"])
-def test_racing_processes_keep_what_they_reported(root, n_processes, action):
+def test_racing_processes_keep_what_they_reported(root, n_processes, action, n_rounds):
     context = multiprocessing.get_context("forkserver")
     rng = np.random.default_rng(n_processes)
     variables = {name: value for name, value in os.environ.items() if name.startswith("AWS_")}
@@ -300,7 +303,7 @@ def test_racing_processes_keep_what_they_reported(root, n_processes, action):
     stored = set()
     duration_s = 0.1
     try:
-        for round_number in range(50):
+        for round_number in range(n_rounds):
             # Every fifth round races for a new place, and the others for what is there.
             place = f"{root}/{round_number // 5}-{action}"
             is_new = round_number % 5 == 0

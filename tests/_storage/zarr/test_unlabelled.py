@@ -96,6 +96,11 @@ def test_a_fit_without_a_target_explains_how_to_join_stores():
     np.testing.assert_allclose(Ridge().fit(dataset, y).coef_, Ridge().fit(X, y).coef_, rtol=1e-10)
 
 
+def test_a_fit_without_target_and_ids_explains_how_to_name_one():
+    with pytest.raises(DataError, match=r"has no target.*ingest\(store, new_store, target="):
+        Ridge().fit(write_dataset(MemoryStore(), X))
+
+
 def test_commands_work_without_a_target(tmp_path):
     run = CliRunner().invoke
     store = str(tmp_path / "shop.zarr")
