@@ -125,9 +125,10 @@ chunks_option = click.option(
 )
 @output_options
 def ingest_command(sources: tuple[str, ...], store: str, sep: str | None, **options: Any) -> None:
-    """Convert CSV, Parquet or svmlight files, or another dataset, to a dataset.
+    """Convert CSV, Parquet or svmlight files to a dataset.
 
-    SOURCES are paths, quoted globs, folders or URLs; the last argument is the STORE to write.
+    SOURCES are paths, quoted globs, folders or URLs, or one other dataset; the last argument is
+    the STORE to write.
     """
     print_status(f"reading {', '.join(sources)}")
     stopwatch = Stopwatch()

@@ -115,7 +115,6 @@ def split(
         refuse_filter()
     parts = dict(zip((train, test), train_test_split(source, **rules), strict=True))
     if not isinstance(parts[train], DatasetRows):
-        report_stage("writing both sets")
         return write_tables(parts, overwrite)
     # Both are checked first, so that a refusal does not leave the halves of two different splits.
     for location in parts:

@@ -24,6 +24,7 @@ from dask_dml._storage.zarr.commit import FileRevision
 from dask_dml._storage.zarr.locations import resolve_location
 from dask_dml._storage.zarr.overwrite import check_no_store
 from dask_dml._tables.readers.listing import SUFFIXES, plain_suffix
+from dask_dml._utils.block_progress import follow_blocks
 from dask_dml._utils.paths import without_secrets
 from dask_dml._utils.storage_requests import map_requests, open_filesystem
 from dask_dml.errors import StoreError, StoreExistsError
@@ -52,9 +53,12 @@ def write_tables(
     """
     folders = [_TableFolder(url, overwrite) for url in frames]
     with ExitStack() as drafts:
+        on_progress = follow_blocks("writing the tables", len(folders))
         for folder, frame in zip(folders, frames.values(), strict=True):
             drafts.enter_context(folder.drafting())
             folder.write_draft(frame, scheduler)
+            if on_progress is not None:
+                on_progress((folders.index(folder) + 1) / len(folders))
         n_rows = [folder.count_drafted_rows() for folder in folders]
         for folder in folders:
             drafts.enter_context(folder.claiming())

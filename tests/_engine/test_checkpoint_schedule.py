@@ -9,7 +9,7 @@ from dask_dml._engine.checkpoint import Progress
 from dask_dml._engine.checkpoint_manager import CheckpointManager
 from dask_dml._monitoring.history import History
 from dask_dml._solvers.line_search import LineState
-from dask_dml._storage.zarr import atomic_write as drafts
+from dask_dml._storage.zarr import saved_arrays
 
 
 class Clock:
@@ -64,7 +64,7 @@ def test_checkpoints_are_due_by_whichever_interval_comes_first(tmp_path):
 def test_checkpoints_are_spaced_by_the_cost_of_writing(tmp_path, monkeypatch):
     """With writing at 1 s, not before 20 s have passed; after the first round at once."""
     clock = Clock()
-    save = drafts.save_arrays
+    save = saved_arrays.save_arrays
 
     def slow(*arguments, **keywords):
         clock.now_s += 1.0

@@ -193,7 +193,7 @@ def test_rare_classes_are_not_taken_for_amounts(tmp_path, labels):
 
 
 def test_a_target_of_few_classes_is_not_read_to_open_it(tmp_path, monkeypatch):
-    monkeypatch.setattr("dask_dml._storage.zarr.dataset.read_chunk", pytest.fail)
+    monkeypatch.setattr("dask_dml._storage.zarr.parts.read_chunk", pytest.fail)
     assert join_arrays(tmp_path, np.eye(18), np.arange(18) % 3).classes.tolist() == [0, 1, 2]
 
 

@@ -44,10 +44,10 @@ with Client(processes=False, n_workers=2, threads_per_worker=1, dashboard_addres
 DIE_WRITING = """
 import os, signal, sys
 import dask_dml as dml
-from dask_dml._storage.zarr import atomic_write
+from dask_dml._storage.zarr import saved_arrays
 from dask_dml.linear_model import LogisticRegression
 
-mark_complete, calls = atomic_write.mark_complete, []
+mark_complete, calls = saved_arrays.mark_complete, []
 
 def die(*arguments):
     calls.append(1)
@@ -55,7 +55,7 @@ def die(*arguments):
         os.kill(os.getpid(), signal.SIGKILL)
     mark_complete(*arguments)
 
-atomic_write.mark_complete = die
+saved_arrays.mark_complete = die
 LogisticRegression(
     solver="lbfgs",
     tol=1e-10,
