@@ -59,6 +59,7 @@ def export_command(model: str, out: str, overwrite: bool, **options: Any) -> Non
         if options["check"] is None:
             raise click.UsageError("--filter selects the rows of --check: give both or neither")
         options["check"] = open_files([options["check"]], fitted).frame
+    check_output_free(out, overwrite)  # Another writer may have finished meanwhile.
     export(fitted, out, **options)
     print_result({"exported": without_secrets(out)})
 
@@ -99,5 +100,6 @@ def report_command(
         y = None
     else:
         raise click.UsageError("give files with --target, or one dataset, which has its own target")
+    check_output_free(out, overwrite)  # Another writer may have finished meanwhile.
     write_report(fitted, out, X, y, title=title, pos_label=label)
     print_result({"report": without_secrets(out)})

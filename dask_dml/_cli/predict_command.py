@@ -128,6 +128,7 @@ def predict_command(
                 f"--keep {name}: the output has a column of that name; rename it in the input"
             )
     frames = (prediction_frame(block, proba_names) for block in _compute(outputs))
+    check_output_free(out, overwrite)  # Another writer may have finished meanwhile.
     with track_call(predictor.predict):
         n_rows, n_escaped = write_frames(out, frames)
     result = {"predictions": without_secrets(out), "n_rows": n_rows}

@@ -298,7 +298,7 @@ class CheckpointManager(StateKeeper):
             self._on_write()
         for old in set(existing_names).difference(self._written_names):
             self._remove(old)
-        remove_drafts(self._folder)
+        remove_drafts(self._folder, _NAME)
 
     def _check_removable(self, name: str) -> None:
         """Raise `StoreExistsError` if something else has the name of a checkpoint."""

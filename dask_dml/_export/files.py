@@ -117,6 +117,7 @@ def export(
         raise IncompatibleError(f"path must end in .onnx or .sql, found {without_secrets(path)!r}")
     _check_connection(connection, is_needed=dialect == "postgresql" and check is not None)
     check_output_file(path)
+    committing = atomic_path(path)  # It notes what is there now.
     graph = translate_pipeline(pipeline)
     if suffix == ".sql":
         content = _make_query(pipeline, graph, dialect=dialect, table=table, keep=keep).encode()
@@ -128,7 +129,7 @@ def export(
         run = partial(run_onnx, content)
     if check is not None:
         check_export(pipeline, graph, check, run)
-    with atomic_path(path) as temporary:
+    with committing as temporary:
         temporary.write_bytes(content)
 
 

@@ -1,7 +1,7 @@
 """A job's output: a folder or URL with its status, its log, its state, and in the end its model.
 
-One driver at a time writes there. Object stores have no locks, so the status file serves as a
-lease. Its driver rewrites it every few seconds, and another submission takes over only once that
+One driver at a time writes there. The status file serves as a lease, which a submission takes by a
+commit. Its driver rewrites it every few seconds, and another submission takes over only once that
 has stopped. A driver reads the file before each write, and gives up if it has been superseded. Two
 drivers can thus overlap for one write at most. Every write is atomic, and records are named after
 the fit that they belong to, so that neither driver can resume from a wrong one.
@@ -48,6 +48,7 @@ from dask_dml._runtime.fit_identity import get_warm_start, identify_fit
 from dask_dml._storage.models.persistence import load_model, save
 from dask_dml._storage.remote_access import list_secrets
 from dask_dml._storage.zarr.archive import is_archive
+from dask_dml._storage.zarr.commit import FileRevision
 from dask_dml._storage.zarr.job_folder import (
     LOG_FILE,
     MODEL_FOLDER,
@@ -86,7 +87,7 @@ _LEASE_S = 15.0
 _CLOCK_SKEW_S = 300.0
 _POLL_S = 0.25
 # What a driver leaves if it is killed in the middle of a write.
-_LEFTOVER = re.compile(r"(job|log|cv_results|\.model)\.[0-9a-f]{32}\.partial")
+_LEFTOVER = re.compile(r"(job|log|cv_results|\.job\.json|\.model)\.([0-9a-f]{32}\.partial|lock)")
 # The names of environment variables whose values are kept out of the log.
 _SECRET_VARIABLE = re.compile(r"(SECRET|PASSWORD|TOKEN|_KEY|_KEY_ID|CONNECTION_STRING)$")
 _MIN_SECRET_LENGTH = 8
@@ -194,8 +195,18 @@ class Output:
 
     def write_status(self, job: StoredJob) -> None:
         """Write the status file, with the current time."""
+        _write_file(self.location, STATUS_FILE, self._format_status(job))
+
+    def commit_status(self, job: StoredJob, found: FileRevision) -> None:
+        """Like `write_status`, unless another submission has written since the file was found."""
+        if self.location.folder is not None:
+            self.location.folder.mkdir(parents=True, exist_ok=True)
+        if not found.commit_bytes(self._format_status(job).encode()):
+            raise self.refusal("has just been taken by another job")
+
+    def _format_status(self, job: StoredJob) -> str:
         job = replace(job, updated_s=time.time(), error=self.redact(job.error))
-        _write_file(self.location, STATUS_FILE, json.dumps(asdict(job), indent=2))
+        return json.dumps(asdict(job), indent=2)
 
     def record_end(self, token: str, outcome: JobOutcome) -> None:
         """Write how a submission has ended, unless the output is no longer its own."""
@@ -263,6 +274,7 @@ class OutputWriter:
         If the output already holds the finished model, it is only checked, and nothing is written.
         """
         with self._explaining_errors():
+            found = FileRevision.read(self._location.at(STATUS_FILE))
             stored = self.output.inspect()
         is_same_submission = stored is not None and stored.token == self._job.token
         if stored is not None:
@@ -273,20 +285,20 @@ class OutputWriter:
                 return
             self._job = replace(self._job, data_hash=stored.data_hash)
 
-        self._take_lease(is_same_submission)
+        self._take_lease(is_same_submission, found)
         self._continue_log()
         self._keep_writing("status", self._send_heartbeat, _HEARTBEAT_S)
         if stored is not None:
             self._load_state(stored)
         self._keep_writing("state", self._write_state, _POLL_S)
 
-    def _take_lease(self, is_same_submission: bool) -> None:
+    def _take_lease(self, is_same_submission: bool, found: FileRevision) -> None:
         if is_same_submission:
             # A job that is already under way should not fail because the disk has filled up.
             self._attempt("status", self._write_status)
         else:
             with self._explaining_errors():
-                self._write_status()
+                self.output.commit_status(self._job, found)
         self._has_lease = True
 
     def _continue_log(self) -> None:

@@ -176,17 +176,25 @@ class _TableFolder:
     @contextmanager
     def claiming(self) -> Iterator[None]:
         """Become the only writer that may move files here, if the tables are still the same."""
-        with self._claim.drafting() as new:
-            new.write_text(self._draft.rpartition("/")[-1])
-            if not self._claim.commit(new):
-                raise self._overtaken_error()
+        if not self._claim.commit_bytes(self._draft.rpartition("/")[-1].encode()):
+            raise self._overtaken_error()
+        self._claim = FileRevision.read(self._claim.location)
         try:
+            self._remove_other_drafts()  # The claim may have been that of a writer that hangs.
             if self._list_tables() != self._old_parts:
                 raise self._overtaken_error()
             yield
         finally:
+            if not self._claim.has_changed():
+                with suppress(OSError):
+                    self._filesystem.rm_file(f"{self._path}/{_CLAIM}")
+
+    def _remove_other_drafts(self) -> None:
+        top_names = {name.partition("/")[0] for name in self._list_files(self._path)}
+        others = {f"{self._path}/{name}" for name in filter(_DRAFT.fullmatch, top_names)}
+        for draft in others - {self._draft}:
             with suppress(OSError):
-                self._filesystem.rm_file(f"{self._path}/{_CLAIM}")
+                self._filesystem.rm(draft, recursive=True)
 
     def _overtaken_error(self) -> StoreExistsError:
         return StoreExistsError(
@@ -195,24 +203,24 @@ class _TableFolder:
         )
 
     def commit(self) -> None:
-        """Move the new files into place, and then remove what is left of earlier calls."""
+        """Move the new files into place, and then remove the other old ones."""
         names = {name.removesuffix(_UNFINISHED) for name in self._list_files(self._draft)}
         if old := self._stat_old_parts():
             for name in names:
                 _inherit_access(Path(self._draft, name + _UNFINISHED), old)
         try:
             map_requests(self._move_into_place, names)
+            if self._claim.has_changed():
+                raise self._overtaken_error()
             for name in self._old_parts.keys() - names:
                 self._filesystem.rm_file(f"{self._path}/{name}")
+        except StoreExistsError:
+            raise
         except OSError as error:
             raise StoreError(
                 f"{self._url} may hold both old and new rows, since a file could not be replaced "
                 f"({without_secrets(error)}): remove the cause, and write it again"
             ) from error
-        top_names = {name.partition("/")[0] for name in self._list_files(self._path)}
-        for abandoned in filter(_DRAFT.fullmatch, top_names):
-            with suppress(OSError):
-                self._filesystem.rm(f"{self._path}/{abandoned}", recursive=True)
 
     def _move_into_place(self, name: str) -> None:
         self._filesystem.mv(f"{self._draft}/{name}{_UNFINISHED}", f"{self._path}/{name}")

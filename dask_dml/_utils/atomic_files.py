@@ -24,27 +24,39 @@ from dask_dml._utils.paths import retry_if_locked
 DRAFT_NAME = re.compile(r"\.(.+)\.[0-9a-f]{32}\.partial")
 # A writer holds the lock only to compare and rename, so one that takes longer has probably died.
 _LOCK_PAUSES_S = (0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0)
+_MAX_NAME_BYTES = 200  # File systems allow 255, and a draft's name is longer than its target's.
+_HASHED_BYTES = 2**20
 
 
 def name_draft(target: Path, uid: str) -> Path:
     """Return the path of the draft that has this ID."""
-    return target.with_name(f".{target.name}.{uid}.partial")
+    return target.with_name(f".{_shorten(target.name)}.{uid}.partial")
+
+
+def _shorten(name: str) -> str:
+    encoded = os.fsencode(name)
+    return name if len(encoded) <= _MAX_NAME_BYTES else hashlib.sha256(encoded).hexdigest()
 
 
 def list_drafts(target: Path) -> list[Path]:
     """List the drafts of all writers of a file or folder, whether or not they are still running."""
     matches = {path: DRAFT_NAME.fullmatch(path.name) for path in target.parent.glob(".*.partial")}
-    return [path for path, match in matches.items() if match and match[1] == target.name]
+    name = _shorten(target.name)
+    return [path for path, match in matches.items() if match and match[1] == name]
 
 
 def read_file_revision(path: Path) -> str | None:
     """Return text that changes whenever a file is replaced, or None if there is no such file."""
     if not path.is_file():
         return None
-    # The time alone is too coarse on some file systems.
-    with path.open("rb") as file:
-        digest = hashlib.file_digest(file, "sha256").hexdigest()
-        return f"{os.fstat(file.fileno()).st_mtime_ns} {digest}"
+    try:
+        with path.open("rb") as file:  # Opening also makes NFS ask its server.
+            status = os.fstat(file.fileno())
+            start = file.read(_HASHED_BYTES)  # The time alone is too coarse on some file systems.
+    except PermissionError:
+        status = path.stat()
+        start = b""
+    return f"{status.st_mtime_ns} {status.st_size} {hashlib.sha256(start).hexdigest()}"
 
 
 def copy_permissions(source: Path, destination: Path) -> None:
@@ -85,7 +97,7 @@ def drafting_file(target: Path) -> Iterator[Path]:
     draft = name_draft(target, uid)
     draft.mkdir(mode=0o700)
     try:
-        yield draft / f"{uid}.{target.name}"
+        yield draft / f"{uid}{target.suffix}"
     finally:
         shutil.rmtree(draft, ignore_errors=True)
 
@@ -97,7 +109,7 @@ def replace_file(new: Path, target: Path, revision: str | None) -> bool:
     there. Anyone may break a lock by deleting the file in it: its holder then has nothing to move.
     """
     rivals = list_drafts(target)
-    lock = target.with_name(f".{target.name}.lock")
+    lock = target.with_name(f".{_shorten(target.name)}.lock")
     held = lock / new.name
     try:
         if target.exists():

@@ -120,6 +120,7 @@ def write_report(
     from dask_dml._storage.zarr.overwrite import check_output_file
 
     check_output_file(path)
+    committing = atomic_path(path)  # It notes what is there now.
     last = split_model(model).predictor
     check_is_fitted(last)
     steps = FittedSteps(model, pos_label)
@@ -154,7 +155,7 @@ def write_report(
     report["features"] = _select_top_features(steps, FeatureScreen.of(model, common))
     report["title"] = title or f"Report on {model_name}"
     data = plain_json({"now_s": time.time(), "fits": board.fits(None), "report": report})
-    with atomic_path(path) as temporary:
+    with committing as temporary:
         temporary.write_text(render("report.html", data=data), encoding="utf-8")
 
 

@@ -11,7 +11,10 @@ import numpy as np
 from dask_dml._partitions.collections.base_dataset import BaseDataset
 from dask_dml._storage.zarr.atomic_write import Destination
 from dask_dml._storage.zarr.dataset import Dataset, open_single_dataset
-from dask_dml._storage.zarr.locations import list_names, resolve_location
+from dask_dml._storage.zarr.locations import list_names, name_version, resolve_location
+from dask_dml._storage.zarr.parts import Part
+from dask_dml._storage.zarr.store import Group, open_appended
+from dask_dml._storage.zarr.stored_rows import StoredRows
 from dask_dml._utils.objects import shorten_reprs
 from dask_dml.errors import DataError, IncompatibleError, StoreFormatError
 
@@ -62,6 +65,14 @@ def open_output(
         )
     manifest = earlier._rows.parts[0].schema.manifest
     return Output(replace(destination, extended=manifest), earlier)
+
+
+def open_with_staged(earlier: Dataset, staged: Group) -> Dataset:
+    """Return the dataset that a store will be once a complete subgroup has been appended to it."""
+    location = earlier._location
+    manifest: Any = staged.attrs["dask_dml"]
+    (opened,) = open_appended(location, {"appended": [name_version(manifest["uid"])]})
+    return Dataset(location, StoredRows((*earlier._rows.parts, Part.open(*opened, location.url))))
 
 
 def rewriting_error(earlier: Dataset, obstacle: str) -> IncompatibleError:

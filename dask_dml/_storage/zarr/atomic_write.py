@@ -22,7 +22,7 @@ import uuid
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, NoReturn
 
 import zarr
 
@@ -130,8 +130,8 @@ class Destination:
 
     def check_unchanged(self) -> None:
         """Raise StoreExistsError if another writer has committed since this one began."""
-        if self.manifest_file.has_changed():
-            raise overtaken_error(self.location) from None
+        if FileRevision.read(self.manifest_file.location) != self.manifest_file:
+            raise overtaken_error(self.location)
 
 
 @contextmanager
@@ -145,7 +145,7 @@ def explaining_write_errors(location: StoreLocation, next_step: str) -> Iterator
         raise _write_error(location, error, next_step) from error
 
 
-def _write_error(location: StoreLocation, error: Exception, next_step: str) -> StoreError:
+def _write_error(location: StoreLocation, error: OSError, next_step: str) -> StoreError:
     return StoreError(
         f"{location.url} could not be written ({error}), and is left as it was: check its free "
         f"space and permissions, and {next_step}"
@@ -163,31 +163,15 @@ def staged_write(destination: Destination) -> Iterator[Group]:
     location = destination.location
     destination.check_unchanged()
     staging = destination.resumed or _place_staging_copy(destination)
-    uid = _get_uid(staging.name)
-    is_sent = False
     try:
         if destination.resumed is None:
             _create_staging_copy(destination, staging)
         yield zarr.open_group(staging.store, mode="r+", zarr_format=3)
         superseded = _list_superseded(destination, staging)
-        is_sent = True
-        if not _commit(destination, staging):
-            raise overtaken_error(location)
-    except Exception as error:
-        # A commit may have arrived although its answer has not.
-        if not (is_sent and _has_arrived(location, uid)):
-            _give_up(destination, staging, is_sent)
-            # The winner removes this copy, which can show as any error.
-            destination.check_unchanged()
-            # Other such errors may be the source's, and a job has other advice.
-            is_full = isinstance(error, OSError) and error.errno in _NO_ROOM
-            if is_full and destination.job is None:
-                raise _write_error(location, error, "repeat the call") from error
-            raise
-    except BaseException:
-        if not is_sent:
-            _give_up(destination, staging, is_sent)
-        raise
+        destination.check_unchanged()  # Otherwise that list could have a later writer's rows.
+    except BaseException as error:  # noqa: BLE001 - it is raised again
+        _give_up(destination, staging, error)
+    _commit(destination, staging)
 
     try:
         for each in superseded:
@@ -230,11 +214,38 @@ def _create_staging_copy(destination: Destination, staging: StoreLocation) -> No
         if folder is not None and folder.exists():
             copy_permissions(folder, staging.folder)
     # As a commit, this finds out at once if the server refuses conditions.
-    _commit_manifest(FileRevision(staging.at(METADATA_FILE), revision=None), manifest)
+    if not FileRevision(staging.at(METADATA_FILE), None).commit_bytes(encode_manifest(manifest)):
+        raise overtaken_error(destination.location)
 
 
-def _commit(destination: Destination, staging: StoreLocation) -> bool:
-    """Make a complete staging copy the store, or its last rows. Returns False after a lost race."""
+def _commit(destination: Destination, staging: StoreLocation) -> None:
+    """Make a complete staging copy the store or its last rows, or raise an error."""
+    location = destination.location
+    failure: Exception = overtaken_error(location)
+    try:
+        if _try_to_commit(destination, staging):
+            return
+    except (StoreError, OSError) as error:
+        failure = error
+    # A request whose answer is lost may have arrived, or may yet, until the manifest changes.
+    is_decided = location.folder is not None or destination.manifest_file.has_changed()
+    try:
+        manifest = read_manifest(location)
+    except StoreError:
+        is_decided = False
+    else:
+        uid = _get_uid(staging.name)
+        if manifest.get("uid") == uid or name_version(uid) in list_versions(manifest):
+            return
+    if not is_decided:
+        raise StoreError(
+            f"the last step of writing {location.url} may or may not take effect, so look at the "
+            f"store before you repeat the call. {failure}"
+        )
+    _give_up(destination, staging, failure)
+
+
+def _try_to_commit(destination: Destination, staging: StoreLocation) -> bool:
     if not is_version(staging.name):
         assert staging.folder is not None
         assert destination.location.folder is not None
@@ -243,35 +254,23 @@ def _commit(destination: Destination, staging: StoreLocation) -> bool:
         manifest = with_appended(destination.extended, staging.name)
     else:
         manifest = read_manifest(staging) | {"version": staging.name}
-    return _commit_manifest(destination.manifest_file, manifest)
+    return destination.manifest_file.commit_bytes(encode_manifest(manifest))
 
 
-def _commit_manifest(file: FileRevision, manifest: dict[str, Any]) -> bool:
-    with file.drafting() as new:
-        new.write_bytes(encode_manifest(manifest))
-        return file.commit(new)
-
-
-def _has_arrived(location: StoreLocation, uid: str) -> bool:
-    """Whether the staging copy with this ID has become a part of the store."""
-    try:
-        manifest = read_manifest(location)
-    except StoreError as error:
-        raise StoreError(
-            f"{error}. The write to {location.url} may have succeeded, so look at the store before "
-            "you repeat it"
-        ) from None
-    return manifest.get("uid") == uid or name_version(uid) in list_versions(manifest)
-
-
-def _give_up(destination: Destination, staging: StoreLocation, is_sent: bool) -> None:
-    """Remove the staging copy of a failed write, unless it may yet be resumed or committed."""
-    is_remote = destination.location.folder is None
-    may_be_on_its_way = is_sent and is_remote and not destination.manifest_file.has_changed()
-    if destination.job is None and not may_be_on_its_way:
+def _give_up(destination: Destination, staging: StoreLocation, error: BaseException) -> NoReturn:
+    """Remove a staging copy that was not committed, unless it can be resumed, and say why."""
+    is_resumable = destination.job is not None
+    if not is_resumable:
         # An error here would mask the original one. The next writer removes what is left behind.
         with suppress(Exception):
             remove(staging)
+    # The winner of a race removes the other copies, which can show as any error.
+    if isinstance(error, Exception) and destination.manifest_file.has_changed():
+        raise overtaken_error(destination.location) from None
+    # Other such errors may be the source's.
+    if isinstance(error, OSError) and error.errno in _NO_ROOM and not is_resumable:
+        raise _write_error(destination.location, error, "repeat the call") from error
+    raise error
 
 
 def _list_copies(location: StoreLocation) -> list[StoreLocation]:
@@ -293,7 +292,8 @@ def _list_superseded(destination: Destination, staging: StoreLocation) -> list[S
     return superseded
 
 
-def remove_drafts(location: StoreLocation) -> None:
-    """Remove the unfinished stores from a folder of stores that has only one writer."""
-    for name in filter(DRAFT_NAME.fullmatch, list_names(location)):
-        remove(location.at(name))
+def remove_drafts(location: StoreLocation, targets: re.Pattern[str]) -> None:
+    """Remove the unfinished stores in a folder whose names would match a pattern."""
+    for name in list_names(location):
+        if (draft := DRAFT_NAME.fullmatch(name)) and targets.fullmatch(draft[1]):
+            remove(location.at(name))

@@ -14,6 +14,7 @@ import hashlib
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass
+from enum import Enum, auto
 from functools import partial
 from http import HTTPStatus
 from os import PathLike
@@ -39,8 +40,12 @@ from dask_dml.errors import StoreError, StoreExistsError
 
 # The revision of an object that our credentials may upload but not look at.
 _HIDDEN = "hidden"
-# S3 answers with the second status while a rival's upload is under way.
-_LOST_STATUSES = (HTTPStatus.PRECONDITION_FAILED, HTTPStatus.CONFLICT)
+
+
+class _Outcome(Enum):
+    WRITTEN = auto()
+    OVERTAKEN = auto()
+    CONDITION_REFUSED = auto()
 
 
 @dataclass(frozen=True)
@@ -61,7 +66,7 @@ class FileRevision:
     def has_changed(self) -> bool:
         """Whether another writer is known to have replaced the file since."""
         with suppress(StoreError, OSError):
-            return self.read(self.location).revision != self.revision
+            return self.read(self.location) != self
         return False
 
     @contextmanager
@@ -74,6 +79,12 @@ class FileRevision:
             with TemporaryDirectory() as folder:
                 yield Path(folder, f"upload{PurePosixPath(self.location.name).suffix}")
 
+    def commit_bytes(self, content: bytes) -> bool:
+        """Like `commit`, for content in memory."""
+        with self.drafting() as new:
+            new.write_bytes(content)
+            return self.commit(new)
+
     def commit(self, new: Path) -> bool:
         """Replace the file with that of `drafting`. Returns False if another writer was first."""
         if self.location.folder is not None:
@@ -81,15 +92,15 @@ class FileRevision:
         file = _RemoteFile.at(self.location)
         is_conditional = read_setting("dml.conditional-writes", "true", _parse_flag)
         put = partial(file.put, new, self.revision, is_conditional)
-        is_written = sync(file.store.access.request(put))
-        if is_written is None:
+        outcome = sync(file.store.access.request(put))
+        if outcome is _Outcome.CONDITION_REFUSED:
             raise StoreError(
                 f"the server of {self.location.url} refuses conditional writes, without which one "
                 "of two writers could lose its data, so nothing was written. Upgrade it or, if it "
                 "has only one writer at a time, set dml.conditional-writes to false in Dask's "
                 "configuration"
             )
-        return is_written
+        return outcome is _Outcome.WRITTEN
 
 
 def _parse_flag(value: object) -> bool:
@@ -157,8 +168,7 @@ class _RemoteFile:
                 raise
             return _HIDDEN
 
-    async def put(self, new: Path, revision: str | None, is_conditional: bool) -> bool | None:
-        """Return whether the file now has the new content, or None if conditions are refused."""
+    async def put(self, new: Path, revision: str | None, is_conditional: bool) -> _Outcome:
         # Many servers know no conditions, or ignore them.
         if await self.read_revision() == revision:
             condition = self._make_condition(revision) if is_conditional else {}
@@ -166,17 +176,22 @@ class _RemoteFile:
                 await self._write(new, condition)
             except OSError as error:
                 status = get_http_status(error)
+                if status == HTTPStatus.CONFLICT:  # S3 asks for a retry, which a time-out gets.
+                    raise TimeoutError("another upload to this key is under way") from None
                 is_unknown = status == HTTPStatus.NOT_IMPLEMENTED or error.errno == errno.ENOSYS
                 if condition and is_unknown:
-                    return None
-                if not (isinstance(error, FileExistsError) or status in _LOST_STATUSES):
+                    return _Outcome.CONDITION_REFUSED
+                if status != HTTPStatus.PRECONDITION_FAILED and not isinstance(
+                    error, FileExistsError
+                ):
                     raise
             else:
-                return True
+                return _Outcome.WRITTEN
         # If the answer to an upload got lost, its repetition has been overtaken by that upload.
         with suppress(FileNotFoundError):
-            return await self._read() == new.read_bytes()
-        return False
+            if await self._read() == new.read_bytes():
+                return _Outcome.WRITTEN
+        return _Outcome.OVERTAKEN
 
     def _make_condition(self, revision: str | None) -> dict[str, str]:
         """Return the arguments of fsspec's ``put_file`` that make it depend on the revision."""

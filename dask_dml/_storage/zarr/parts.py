@@ -249,7 +249,12 @@ def _unite_dtypes(name: str, parts: Sequence[Schema]) -> StoredDtype:
     if not isinstance(last, dict) or last["ordered"]:  # An order lists all categories.
         return last
     lists = [dtype["categories"] for dtype in dtypes if isinstance(dtype, dict)]
-    return last | {"categories": unite_categories(lists)}
+    # A column that was blank at first may have listed categories of another kind.
+    is_text = [any(isinstance(value, str) for value in each) for each in lists if each]
+    alike = [
+        each for each, kind in zip(filter(None, lists), is_text, strict=True) if kind == is_text[-1]
+    ]
+    return last | {"categories": unite_categories(alike or lists)}
 
 
 def _unite_classes(parts: Sequence[Schema]) -> list[Any] | None:

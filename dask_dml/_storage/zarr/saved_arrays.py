@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 from dask_dml._storage.zarr.archive import is_archive, new_archive, open_model
 from dask_dml._storage.zarr.atomic_write import Destination, explaining_write_errors, staged_write
 from dask_dml._storage.zarr.locations import resolve_location
-from dask_dml._storage.zarr.overwrite import CHECKPOINT_NAMES
+from dask_dml._storage.zarr.overwrite import CHECKPOINT_NAMES, check_free
 from dask_dml._storage.zarr.store import (
     ZarrArray,
     mark_complete,
@@ -21,7 +21,7 @@ from dask_dml._storage.zarr.store import (
     write_arrays,
 )
 from dask_dml._utils.serialization import build_array, check_shape
-from dask_dml.errors import CorruptChunkError, DataError, StoreFormatError
+from dask_dml.errors import CorruptChunkError, DataError, StoreExistsError, StoreFormatError
 
 
 def save_arrays(
@@ -42,10 +42,23 @@ def save_arrays(
     location = resolve_location(store, storage_options)
     plain = {name: _as_storable(name, np.asarray(values)) for name, values in arrays.items()}
     kind = "checkpoint" if arrays.keys() == CHECKPOINT_NAMES else "model"
-    with (
-        explaining_write_errors(location, "save again"),
-        staged_write(Destination.open(location, kind, overwrite)) as group,
-    ):
+    try:
+        with explaining_write_errors(location, "save again"):
+            _write(Destination.open(location, kind, overwrite), arrays, plain, attributes)
+    except StoreExistsError:
+        if kind != "checkpoint":
+            raise
+        # Fits that share checkpoints do the same work, so that of the winner of a race will do.
+        check_free(location, overwrite, kind)
+
+
+def _write(
+    destination: Destination,
+    arrays: dict[str, NDArray[Any]],
+    plain: dict[str, NDArray[Any]],
+    attributes: dict[str, Any],
+) -> None:
+    with staged_write(destination) as group:
         write_arrays(group, plain, is_dataset=False)
         dtypes = {name: np.asarray(values).dtype.str for name, values in arrays.items()}
         checksums = {name: _checksum(values) for name, values in plain.items()}

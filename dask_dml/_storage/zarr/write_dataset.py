@@ -61,6 +61,7 @@ from dask_dml._storage.zarr.appending import (
     check_same_arrays,
     check_same_names,
     open_output,
+    open_with_staged,
     rewriting_error,
 )
 from dask_dml._storage.zarr.atomic_write import staged_write
@@ -346,7 +347,7 @@ class InputRows:
     - ``sample_shape``: the shape that a row of X had, if it was flattened.
     - ``raw_columns``: how `ingest` has made the features.
     - ``table``: the manifest's entry from which a `RawTable` is made.
-    - ``dropped``: the columns that `ingest` was told to leave out, as appends will do too.
+    - ``for_appends``: the manifest's entries on those arguments of `ingest` that appends keep.
     """
 
     X: da.Array
@@ -357,7 +358,7 @@ class InputRows:
     sample_shape: tuple[int, ...] | None = None
     raw_columns: RawColumns = field(default_factory=lambda: RawColumns([]))
     table: dict[str, Any] = field(default_factory=dict)
-    dropped: Sequence[str] = ()
+    for_appends: dict[str, Any] = field(default_factory=dict)
 
 
 def read_rows(
@@ -705,12 +706,13 @@ def write_rows(
                 manifest[entry] = value
         if rows.table:
             manifest["table"] = rows.table
-        if rows.dropped:
-            manifest["dropped"] = list(rows.dropped)
+        manifest |= rows.for_appends
         if rows.sample_shape is not None:
             manifest["sample_shape"] = list(rows.sample_shape)
         mark_complete(zarr_group, "dataset", [*arrays, *sample_array_names], manifest)
-    return open_single_dataset(location)
+        # This must neither fail once the rows are there, nor give a store that cannot be opened.
+        grown = None if earlier is None else open_with_staged(earlier, zarr_group)
+    return open_single_dataset(location) if grown is None else grown
 
 
 def _iter_task_names(rows: InputRows) -> Iterator[str]:

@@ -61,6 +61,11 @@ class EarlierTable:
         return list(self.dataset._rows.schema.manifest.get("dropped", []))
 
     @property
+    def rounds(self) -> bool:
+        """Whether dtype="float32" was asked for. Version 0.3 has not recorded that."""
+        return bool(self.dataset._rows.schema.manifest.get("rounds"))
+
+    @property
     def notations(self) -> dict[str, Notation]:
         frame = pd.DataFrame()
         frame.attrs.update(self.dataset._table.attrs.items())
@@ -87,6 +92,14 @@ class EarlierTable:
         categorical = dict.fromkeys(dataset.categories)
         if isinstance(named, Mapping):
             categorical |= named
+            for name, values in named.items():
+                known = drop_blank([*values, *dataset.categories[name]])
+                if len({isinstance(value, str) for value in known}) > 1:
+                    raise DataError(
+                        f"categorical lists {shorten_reprs(list(values))} for {name!r}, which has "
+                        f"{shorten_reprs(dataset.categories[name])} in {dataset.url}: do not mix "
+                        "text and numbers"
+                    )
         return {**given, **roles, "categorical": categorical, "one_hot": ()}
 
     def adapt(self, options: CsvOptions) -> CsvOptions:
@@ -174,18 +187,14 @@ class EarlierTable:
         return has_few_categories(column) and len(names) <= MAX_LABELS
 
     def choose_feature_dtype(self, given: str | None, are_single: bool) -> str:
-        """Return the store's dtype, unless it is float32 only because all its numbers were."""
+        """Return the store's dtype, unless it would round numbers that nobody asked it to."""
         columns = self.dataset._raw_columns
         if given not in (None, columns.dtype):
             raise DataError(
                 f"dtype={given!r} was given, but {self.dataset.url} has dtype={columns.dtype!r}, "
                 "which an append keeps: leave it out"
             )
-        numbers = [name for name in columns.names if name not in columns.categorical]
-        types = {type_of(pd.Series([], dtype=as_pandas_dtype(self.dtypes[n]))) for n in numbers}
-        was_chosen = not types.isdisjoint(["integer", "float"])
-        is_wider = not (are_single or given or was_chosen)
-        return "float64" if is_wider else columns.dtype
+        return columns.dtype if are_single or given or self.rounds else "float64"
 
     def unite_dtype(self, name: str, own: StoredDtype, column: ColumnSummary) -> StoredDtype:
         """Return a column's dtype in all rows. It may list only the categories of the new ones."""

@@ -113,7 +113,8 @@ def ingest(
         glob or directory are sorted as in `read_frame`. Compressed CSV is recognized by its suffix.
         A Hive-style directory named ``year=2024`` adds a column ``year``. Unnamed columns and an
         index written by pandas or Dask are not used as features, but other arguments can refer to
-        them. A dataset or its store counts as the table that `Dataset.to_frame` gives.
+        them. A dataset or its store counts as the table that `Dataset.to_frame` gives, and its ids
+        and weights keep their roles.
     store : str, Path or zarr store
         Location of the dataset; see `write_dataset`.
     target : str, optional
@@ -223,7 +224,8 @@ def ingest(
     if dataset is not None:
         csv_options.require_defaults("a dataset")
         dataset, hidden = name_hidden_columns(dataset)
-        column_arguments |= {role: column_arguments[role] or hidden[role] for role in hidden}
+        roles = hidden if append else dataset._table.roles
+        column_arguments |= _inherit_roles(column_arguments, roles)
         csv_options = replace(csv_options, na_values=dataset._raw_columns.na_values)
         frame = read_table(dataset, row_filter)
         label = dataset.url
@@ -270,6 +272,13 @@ def ingest(
         )
     except DataError as error:
         raise IngestError(f"{label}: {error}") from error
+
+
+def _inherit_roles(given: Mapping[str, Any], roles: Mapping[str, str]) -> dict[str, str]:
+    """Return the ids and weights of a source dataset, unless the arguments have other plans."""
+    named = {given["target"], given["ids"], given["sample_weight"]}
+    named.update(given["drop"], given["categorical"], given["one_hot"])
+    return {role: name for role, name in roles.items() if given[role] is None and name not in named}
 
 
 def _ingest_svmlight(
@@ -358,6 +367,7 @@ def _ingest_frame(
         label=label,
     )
     raw_columns = replace(raw_columns, decimals=get_decimals(frame), na_values=na_values)
+    rounds = dtype == "float32" or (earlier is not None and earlier.rounds)
     notations = get_notations(frame)
     if earlier is not None:
         raw_columns = earlier.add_notes(raw_columns)
@@ -402,7 +412,7 @@ def _ingest_frame(
         is_local=is_local,
         raw_columns=raw_columns,
         table=table,
-        dropped=dropped,
+        for_appends={"dropped": dropped, "rounds": rounds},
     )
     return write_rows(rows, stored_target, output, **blocks)
 

@@ -260,6 +260,23 @@ def test_too_many_categories_become_text():
     assert grown.to_frame()["name"].compute().tolist() == [*names, *names[:2]]
 
 
+def test_numbers_are_rounded_only_on_request():
+    singles = pd.DataFrame({"a": [0.5], "b": [2.0]}, dtype="float32")
+    tables = [singles, singles.assign(b=np.nan), singles.assign(a=0.1)]
+    assert ingest_in_turn(tables, MemoryStore()).X[-1, 0].compute() == np.float64(0.1)
+    assert ingest_in_turn(tables, MemoryStore(), dtype="float32").X.dtype == np.float32
+
+
+def test_categories_do_not_mix_text_and_numbers():
+    store = MemoryStore()
+    columns = [pd.Categorical([None], ["a", "b"]), pd.Categorical([1, 2])]
+    grown = ingest_in_turn([pd.DataFrame({"c": each}) for each in columns], store)
+    assert grown.to_frame()["c"].compute().dropna().tolist() == [1, 2]
+    with pytest.raises(IngestError, match=r"for 'c', .* do not mix text and numbers"):
+        dml.ingest(pd.DataFrame({"c": [3]}), store, append=True, categorical={"c": ["3"]})
+    assert dml.open_dataset(store).n_rows == 3
+
+
 def test_categories_keep_their_order():
     def sizes(values, *dtype):
         return pd.DataFrame({"size": pd.Categorical(values, *dtype) if dtype else values})

@@ -8,6 +8,7 @@ import threading
 import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 import dask
@@ -16,13 +17,16 @@ import fsspec
 import numpy as np
 import pandas as pd
 import pytest
+from sklearn.pipeline import make_pipeline
 from support.slow_s3 import slow_bucket
 from support.tiers import soak
 from support.writers import write_forever
 
 import dask_dml as dml
 from dask_dml.errors import StoreError, StoreExistsError
-from dask_dml.linear_model import Ridge
+from dask_dml.linear_model import LogisticRegression, Ridge
+from dask_dml.model_selection import GridSearchCV
+from dask_dml.preprocessing import StandardScaler
 
 X = np.arange(12.0).reshape(6, 2)
 
@@ -194,6 +198,63 @@ def test_threads_that_append_at_once_lose_no_rows(root):
     assert read_numbers(place) == [0, *appended]
 
 
+def test_a_twin_of_a_repartition_does_not_remove_later_rows(tmp_path):
+    source = write_rows(tmp_path / "source.zarr", 1)
+    place = tmp_path / "d.zarr"
+    write_rows(place, 0)
+    arguments = (place, "horizontal", 2, True)
+    rivals = [lambda: (source.repartition(*arguments), write_rows(place, 2, append=True))]
+    with pytest.raises(StoreExistsError, match="written by someone else meanwhile"):
+        source.repartition(*arguments, callbacks=[lambda _: rivals and rivals.pop()()])
+    assert read_numbers(place) == [1, 2]
+
+
+@pytest.mark.parametrize("name", ["r.html", "m.onnx"])
+def test_a_file_that_appears_during_the_computation_is_kept(tmp_path, name):
+    def fetch(block_id=None):
+        (tmp_path / name).write_text("the rival's")
+        return X
+
+    rows = da.map_blocks(fetch, chunks=((6,), (2,)), meta=np.empty((0, 0)))
+    model = Ridge().fit(X, X[:, 0])
+    write = partial(dml.write_report, X=rows, y=X[:, 0])
+    if name == "m.onnx":
+        write = partial(dml.export, check=rows)
+    with pytest.raises(StoreExistsError, match="written by someone else meanwhile"):
+        write(model, tmp_path / name)
+    assert (tmp_path / name).read_text() == "the rival's"
+
+
+@pytest.mark.slow
+def test_searches_may_share_their_checkpoint(tmp_path):
+    rows = np.random.default_rng(0).normal(size=(60, 3))
+
+    def search(_):
+        pipeline = make_pipeline(StandardScaler(), Ridge())
+        grid = {"ridge__alpha": np.arange(1.0, 7.0)}
+        model = GridSearchCV(pipeline, grid, cv=2, checkpoint=tmp_path / "scores")
+        return model.fit(rows, rows[:, 0]).best_params_
+
+    with ThreadPoolExecutor(2) as pool:
+        assert list(pool.map(search, range(2))) == [{"ridge__alpha": 1.0}] * 2
+
+
+def test_a_checkpoint_leaves_a_store_that_is_being_written_beside_it(tmp_path):
+    def fetch(block_id=None):
+        LogisticRegression(checkpoint=tmp_path).fit(X, X[:, 0] > 4)
+        return X
+
+    rows = da.map_blocks(fetch, chunks=((6,), (2,)), meta=np.empty((0, 0)))
+    assert dml.write_dataset(tmp_path / "d.zarr", rows).n_rows == 6
+
+
+def test_a_file_may_have_the_longest_name(tmp_path):
+    place = tmp_path / f"{'m' * 251}.zip"
+    save_model(place, 1)
+    save_model(place, 2, overwrite=True)
+    assert load_numbers(place) == [2]
+
+
 def test_the_lock_of_a_killed_writer_is_broken(tmp_path, monkeypatch):
     monkeypatch.setattr("dask_dml._utils.atomic_files._LOCK_PAUSES_S", [0.0])
     place = tmp_path / "d.zarr"
@@ -260,6 +321,20 @@ def test_a_commit_whose_answer_is_lost_counts(bucket, is_followed):
     write_rows(place, 2, append=True)
     assert lost
     assert dml.open_dataset(place).y[::6].compute().tolist() == [1, 2, 3][: 2 + is_followed]
+
+
+@pytest.mark.slow
+def test_a_commit_without_an_answer_says_so_and_keeps_its_rows_ready(bucket):
+    place = f"{bucket.url}/d.zarr"
+    write_rows(place, 1)
+    bucket.refuses = lambda line: line.startswith("PUT") and line.endswith("/d.zarr/zarr.json")
+    with pytest.raises(StoreError, match="look at the store before you repeat"):
+        write_rows(place, 2, append=True)
+    assert read_numbers(place) == [1]
+    n_files = len(list_files(place))
+    bucket.refuses = lambda line: False
+    write_rows(place, 3, append=True)
+    assert (read_numbers(place), len(list_files(place))) == ([1, 3], n_files)
 
 
 @pytest.mark.slow

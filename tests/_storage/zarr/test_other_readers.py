@@ -75,6 +75,12 @@ def test_ingest_keeps_the_ids_and_weights_of_arrays():
     assert rewritten.sample_weight.compute().tolist() == X[:, 1].tolist()
 
 
+def test_the_ids_of_a_table_do_not_become_a_feature():
+    source = dml.ingest(SALES, MemoryStore(), ids="units")
+    assert dml.ingest(source, MemoryStore(), "price").ids.compute().tolist() == list(range(6))
+    assert dml.ingest(source, MemoryStore(), "units").ids is None
+
+
 def test_xarray_opens_a_new_store_at_its_root(tmp_path):
     dml.write_dataset(tmp_path / "d.zarr", X, X[:, 0], ids=list("abcdef"), chunks=4)
     found = xr.open_zarr(tmp_path / "d.zarr", consolidated=False)
