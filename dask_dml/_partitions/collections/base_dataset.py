@@ -255,7 +255,7 @@ class BaseDataset:
         1    1   NaN   45
         """
         target = self.target or "y"
-        if target in self._raw_columns.names:
+        if self.y is not None and target in self._raw_columns.names:
             raise DataError(
                 f"the target and a feature of {self.url} are both named {target!r}: write it "
                 "with another name for the target, target=..."

@@ -737,14 +737,14 @@ def require_target(dataset: BaseDataset) -> da.Array:
         )
     if dataset.y is None and dataset.ids is None:
         raise DataError(
-            f"{dataset.url} has no target, which is needed to fit or evaluate this model: pass y, "
-            "or copy the store with one, as in ingest(store, new_store, target='column')"
+            f"{dataset.url} has no target, which is needed to fit or evaluate this model: ingest "
+            "the store again with target='COLUMN'"
         )
     if dataset.y is None:
         raise DataError(
             f"{dataset.url} has features and ids and no target: open it together with the store of "
-            "the party that holds the target, open_dataset([store, other], join='id'), or copy it "
-            "with one, as in ingest(store, new_store, target='column')"
+            "the party that holds the target, open_dataset([store, other], join='id'), or ingest "
+            "it again with target='COLUMN'"
         )
     return dataset.y
 

@@ -6,9 +6,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
+import dask.array as da
 import numpy as np
+from dask.delayed import delayed
+from numpy.typing import ArrayLike
 
 from dask_dml._partitions.collections.base_dataset import BaseDataset
+from dask_dml._partitions.collections.compute import compute_tasks, to_parts
 from dask_dml._storage.zarr.atomic_write import Destination
 from dask_dml._storage.zarr.dataset import Dataset, open_single_dataset
 from dask_dml._storage.zarr.locations import list_names, name_version, resolve_location
@@ -17,6 +21,8 @@ from dask_dml._storage.zarr.store import Group, open_appended
 from dask_dml._storage.zarr.stored_rows import StoredRows
 from dask_dml._utils.objects import shorten_reprs
 from dask_dml.errors import DataError, IncompatibleError, StoreFormatError
+
+_LARGEST_EXACT = 2.0**53
 
 
 class Output(NamedTuple):
@@ -138,3 +144,22 @@ def _describe_arrays(
     for name in ("y", "sample_weight", "ids"):
         described[name] = kinds.get(dtypes[name].kind, "text") if name in dtypes else "absent"
     return described
+
+
+def check_stays_exact(name: str, stored: da.Array, new: da.Array, is_local: bool) -> None:
+    """Raise DataError if the floats that hold both arrays would round integers of either."""
+    if not {stored.dtype.kind, new.dtype.kind} <= set("iuf"):
+        return
+    if np.result_type(stored.dtype, new.dtype).kind != "f":
+        return
+    longs = [each for each in (stored, new) if each.dtype.kind != "f" and each.dtype.itemsize == 8]
+    tasks = [delayed(_is_rounded)(block) for each in longs for block in to_parts(each).flat]
+    if tasks and any(compute_tasks(tasks, is_local)):
+        raise DataError(
+            f"{name} of the new rows has dtype {new.dtype}, and that of the store {stored.dtype}. "
+            "Both would become floats, which would round some integers: give them one dtype"
+        )
+
+
+def _is_rounded(block: ArrayLike) -> bool:
+    return bool(np.any(np.abs(np.asarray(block, np.float64)) >= _LARGEST_EXACT))

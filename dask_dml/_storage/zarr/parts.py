@@ -236,8 +236,11 @@ def unite_categories(lists: Sequence[Sequence[Category]]) -> list[Any]:
     """Return the categories of all lists. They are sorted, unless the first has its own order."""
     blank = [None] if any(None in categories for categories in lists) else []
     by_name: dict[str, Any] = {}
-    for value in drop_blank(list(chain.from_iterable(lists))):
+    listed = drop_blank(list(chain.from_iterable(lists)))
+    for value in listed:
         by_name.setdefault(category_name(value), value)
+    if len({isinstance(value, str) for value in listed}) > 1:  # Codes have turned out to be text.
+        return [*blank, *sorted(by_name)]
     values = list(by_name.values())
     first = drop_blank(lists[0])
     return [*blank, *(sorted(values) if first == sorted(first) else values)]

@@ -60,6 +60,7 @@ from dask_dml._storage.zarr.appending import (
     Output,
     check_same_arrays,
     check_same_names,
+    check_stays_exact,
     open_output,
     open_with_staged,
     rewriting_error,
@@ -728,6 +729,9 @@ def _check_appendable(rows: InputRows, target: StoredTarget | None, earlier: Dat
     if "sample_weight" in dtypes:
         dtypes["sample_weight"] = np.dtype(np.float64)
     check_same_arrays(earlier, issparse(rows.X._meta), rows.sample_shape or (), dtypes)
+    check_stays_exact("X", earlier._matrix, rows.X, is_local=rows.is_local)
+    if earlier.y is not None:
+        check_stays_exact("y", earlier.y, rows.columns["y"], is_local=rows.is_local)
 
 
 def _choose_column_dtypes(rows: InputRows, target: StoredTarget | None) -> dict[str, np.dtype[Any]]:

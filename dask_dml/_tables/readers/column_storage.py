@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 import pandas as pd
+import pyarrow as pa
 from pandas.errors import OutOfBoundsDatetime, OutOfBoundsTimedelta
 
 from dask_dml._partitions.collections.dask_frames import FramePartitions
@@ -76,7 +77,12 @@ def list_categories(column: ColumnSummary, name: str) -> list[Any]:
             f"column {name!r} has more than {MAX_LABELS:,} distinct values, too many for categories"
         )
     dtype = _CATEGORY_DTYPES.get(column.type, np.dtype(np.float64))
-    categories: list[Any] = np.sort(cast_categories(column.categories.names, dtype)).tolist()
+    try:
+        categories: list[Any] = np.sort(cast_categories(column.categories.names, dtype)).tolist()
+    except OverflowError:
+        raise IngestError(
+            f"column {name!r} has categories beyond the range of int64: convert it with astype(str)"
+        ) from None
     return categories
 
 
@@ -92,9 +98,14 @@ def is_exact_in_features(name: str, column: ColumnSummary, dtype: Any, raw: RawC
         return all(value.strip() for value in names)
     if name not in raw.names:
         return False
-    largest = max(column.numbers.maximum, -column.numbers.minimum)
     may_be_ids = column.type == "integer" or dtype.kind == "O"
-    return not (may_be_ids and largest >= 2 / np.finfo(raw.dtype).eps)
+    return not (may_be_ids and is_beyond_floats(column, raw.dtype))
+
+
+def is_beyond_floats(column: ColumnSummary, dtype: str) -> bool:
+    """Whether a column has numbers so large that this dtype skips integers among them."""
+    largest = max(column.numbers.maximum, -column.numbers.minimum)
+    return bool(largest >= 2 / np.finfo(dtype).eps)
 
 
 def describe_dtype(empty: pd.Series[Any], column: ColumnSummary, is_exact: bool) -> StoredDtype:
@@ -154,7 +165,7 @@ def cast_exactly(part: pd.Series[Any], dtype: Any) -> Any:
     plain = plain_column(part)
     if plain.isna().all():
         return pd.array([None] * len(plain), dtype)
-    with suppress(OutOfBoundsDatetime, OutOfBoundsTimedelta):
+    with suppress(OutOfBoundsDatetime, OutOfBoundsTimedelta, pa.ArrowInvalid):
         cast = plain.astype(dtype)
         may_round = plain.dtype.kind in "iu" and cast.dtype.kind == "f"
         if not may_round or cast.dropna().tolist() == plain.dropna().tolist():

@@ -1,7 +1,8 @@
 """Fits a table to the dataset that it is appended to, whose columns keep their roles and storage.
 
 A column's dtype may widen, as it would in one table of all rows, but its kind stays: numbers,
-booleans, text, dates or durations. Only a column that has been blank so far takes any kind.
+booleans, text, dates or durations. Only a column that has been blank so far takes any kind, and
+integer categories take text, since a CSV file does not tell these apart.
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ from dask_dml._tables.readers.column_storage import (
     USUAL_DTYPES,
     cast_exactly,
     has_few_categories,
+    is_beyond_floats,
     list_categories,
 )
 from dask_dml._tables.readers.file_schema import CsvOptions
@@ -123,6 +125,19 @@ class EarlierTable:
             na_values=sorted({*columns.na_values, *stored.na_values}),
         )
 
+    def add_notations(self, notations: Mapping[str, Notation]) -> dict[str, Notation]:
+        """Return the notations of all rows. Raises DataError if days and months change places."""
+        stored = self.notations
+        for name in stored.keys() & notations.keys():
+            form = stored[name].time
+            swapped = "%m".join(part.replace("%m", "%d") for part in form.split("%d"))
+            if notations[name].time == swapped != form:
+                raise DataError(
+                    f"column {name!r} has dates like {swapped}, but {form} in {self.dataset.url}, "
+                    "so later files could be misread: write all dates in one order"
+                )
+        return {**notations, **stored}
+
     def check_names(self, columns: Sequence[str], index: Sequence[str]) -> None:
         """Raise DataError unless a table has the same columns, some perhaps in its index."""
         dataset = self.dataset
@@ -136,14 +151,18 @@ class EarlierTable:
         for name, column in columns.items():
             kind = _KINDS.get(column.type, column.type)
             stored_kind = self._get_kind(name)
+            is_long = column.type == "integer" and is_beyond_floats(column, "float64")
             if kind in ("", stored_kind):
-                continue
-            if stored_kind and not self._is_blank_feature(name):
+                if is_long and self._is_blank_feature(name):
+                    filled.append(name)
+            elif not stored_kind or self._is_blank_feature(name):
+                filled.append(name)
+            elif not (kind == "text" and self._has_integer_codes(name)):
                 raise DataError(
                     f"column {name!r} holds {kind}, but {stored_kind} in {self.dataset.url}: "
-                    "convert it, or pass na_values=[...] if its text stands for missing values"
+                    "convert it, or tell how to read it with na_values, decimal or thousands. To "
+                    "change the store instead, overwrite it with its converted read_frame(store)"
                 )
-            filled.append(name)
         return replace(self, filled=filled)
 
     def _get_kind(self, name: str) -> str:
@@ -160,6 +179,14 @@ class EarlierTable:
         else:
             value_type = type_of(pd.Series([], dtype=dtype)) if dtype.kind in "mM" else "text"
         return _KINDS.get(value_type, value_type)
+
+    def _has_integer_codes(self, name: str) -> bool:
+        """Whether a column's categories, such as postal codes, lose nothing if they become text."""
+        dtype = self.dtypes[name]
+        is_plain = not isinstance(dtype, dict) and name not in self.dataset._table.arrays
+        values = drop_blank(self.dataset.categories.get(name, []))
+        are_whole = all(category_name(value).isdecimal() for value in values)
+        return is_plain and bool(values) and are_whole
 
     def _is_blank_feature(self, name: str) -> bool:
         if name not in self.dataset._raw_columns.names or name in self.dataset.categories:
@@ -204,6 +231,9 @@ class EarlierTable:
             return _allow_blanks(own)
         if isinstance(stored, dict):
             return self._extend_categories(name, stored, own, column)
+        becomes_text = column.type == "text" and self._get_kind(name) != "text"
+        if becomes_text:
+            return "str" if isinstance(own, dict) else own
         is_kept_as_text = is_apart and choose_value_type(stored).kind == "O"
         if stored in (own, "category") or column.type == "text" or is_kept_as_text:
             return stored

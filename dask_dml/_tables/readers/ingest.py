@@ -20,6 +20,7 @@ import scipy.sparse
 from dask.delayed import delayed
 
 from dask_dml._escapes import escape_controls
+from dask_dml._partitions.collections.base_dataset import BaseDataset
 from dask_dml._partitions.collections.chunking import Layout
 from dask_dml._partitions.collections.dask_frames import (
     arrays_from_partitions,
@@ -113,8 +114,8 @@ def ingest(
         glob or directory are sorted as in `read_frame`. Compressed CSV is recognized by its suffix.
         A Hive-style directory named ``year=2024`` adds a column ``year``. Unnamed columns and an
         index written by pandas or Dask are not used as features, but other arguments can refer to
-        them. A dataset or its store counts as the table that `Dataset.to_frame` gives, and its ids
-        and weights keep their roles.
+        them. A dataset or its store counts as the table that `Dataset.to_frame` gives, and its ids,
+        weights and numeric categories keep their roles.
     store : str, Path or zarr store
         Location of the dataset; see `write_dataset`.
     target : str, optional
@@ -224,8 +225,10 @@ def ingest(
     if dataset is not None:
         csv_options.require_defaults("a dataset")
         dataset, hidden = name_hidden_columns(dataset)
-        roles = hidden if append else dataset._table.roles
-        column_arguments |= _inherit_roles(column_arguments, roles)
+        if append:
+            column_arguments |= {role: column_arguments[role] or hidden[role] for role in hidden}
+        else:
+            column_arguments |= _inherit_roles(column_arguments, dataset)
         csv_options = replace(csv_options, na_values=dataset._raw_columns.na_values)
         frame = read_table(dataset, row_filter)
         label = dataset.url
@@ -274,11 +277,24 @@ def ingest(
         raise IngestError(f"{label}: {error}") from error
 
 
-def _inherit_roles(given: Mapping[str, Any], roles: Mapping[str, str]) -> dict[str, str]:
-    """Return the ids and weights of a source dataset, unless the arguments have other plans."""
+def _inherit_roles(given: Mapping[str, Any], source: BaseDataset) -> dict[str, Any]:
+    """Return the arguments that keep a dataset's ids, weights and codes from becoming numbers."""
     named = {given["target"], given["ids"], given["sample_weight"]}
     named.update(given["drop"], given["categorical"], given["one_hot"])
-    return {role: name for role, name in roles.items() if given[role] is None and name not in named}
+    roles = {
+        role: name
+        for role, name in source._table.roles.items()
+        if given[role] is None and name not in named
+    }
+    categorical = _as_mapping(given["categorical"])
+    for name, categories in source.categories.items():
+        if name not in named and not any(isinstance(value, str) for value in categories):
+            categorical[name] = None
+    return {**roles, "categorical": categorical}
+
+
+def _as_mapping(categorical: Sequence[str] | Mapping[str, Any]) -> dict[str, Any]:
+    return dict(categorical) if isinstance(categorical, Mapping) else dict.fromkeys(categorical)
 
 
 def _ingest_svmlight(
@@ -371,7 +387,7 @@ def _ingest_frame(
     notations = get_notations(frame)
     if earlier is not None:
         raw_columns = earlier.add_notes(raw_columns)
-        notations |= earlier.notations
+        notations = earlier.add_notations(notations)
     table = _describe_table(lazy_frame._meta, summary, roles, raw_columns, earlier)
     table["attrs"] = as_attrs(notations)
 
@@ -514,8 +530,7 @@ def _assign_roles(columns: list[str], index: list[str], given: Mapping[str, Any]
             "no feature is left: all columns are target, weights or dropped. If other parties "
             "have the features, give ids, by which the stores are joined"
         )
-    categories = categorical if isinstance(categorical, Mapping) else dict.fromkeys(categorical)
-    categories = {**dict.fromkeys(one_hot), **categories}
+    categories = {**dict.fromkeys(one_hot), **_as_mapping(categorical)}
     if one_hot:
         message = f"one_hot={list(one_hot)} is deprecated: use categorical={list(one_hot)}"
         former_order = sorted(features, key=categorical.__contains__)

@@ -232,6 +232,7 @@ CSV_FILES = {
     "months first": ["a;b\n1;01/31/2026\n", "a;b\n2;02/01/2026\n"],
     "decimal commas": ["a;b\n1;2,5\n", "a;b\n2;1,250\n"],
     "long ids, then none": ["a;b\n1;123456789012345678\n", "a;b\n2;\n"],
+    "blank, then long ids": ["a;b\n2;\n", "a;b\n1;123456789012345678\n"],
     "other order": ["a;b\n1;2\n", "b;a\n3;4\n"],
 }
 
@@ -239,10 +240,27 @@ CSV_FILES = {
 @pytest.mark.slow(quick_cases=2)
 @pytest.mark.parametrize("texts", CSV_FILES.values(), ids=CSV_FILES)
 def test_a_csv_file_is_read_like_the_earlier_ones(tmp_path, texts):
-    paths = [tmp_path / f"{number}.csv" for number in range(len(texts))]
+    paths = write_files(tmp_path, *texts)
+    assert_same_dataset(ingest_in_turn(paths, MemoryStore()), dml.ingest(paths, MemoryStore()))
+
+
+def write_files(folder, *texts):
+    paths = [folder / f"{number}.csv" for number in range(len(texts))]
     for path, text in zip(paths, texts, strict=True):
         path.write_text(text)
-    assert_same_dataset(ingest_in_turn(paths, MemoryStore()), dml.ingest(paths, MemoryStore()))
+    return paths
+
+
+def test_codes_that_looked_like_numbers_take_text(tmp_path):
+    paths = write_files(tmp_path, "zip,x\n94110,1\n,2\n", "zip,x\n02134,3\n", "zip,x\n94110,4\n")
+    grown = ingest_in_turn(paths, MemoryStore(), categorical=["zip"])
+    assert_same_dataset(grown, dml.ingest(paths, MemoryStore(), categorical=["zip"]))
+
+
+def test_days_and_months_do_not_change_places(tmp_path):
+    paths = write_files(tmp_path, "day,x\n01/13/2026,1\n", "day,x\n14/01/2026,2\n")
+    with pytest.raises(IngestError, match=r"'day' has dates like %d/%m/%Y, but %m/%d/%Y"):
+        ingest_in_turn(paths, MemoryStore())
 
 
 def test_dropped_columns_and_marks_of_blanks_are_remembered(tmp_path):
@@ -321,6 +339,7 @@ def test_other_columns_are_refused_by_name(grown, table, options, message):
     [
         ([2**60 + 1], [0.5]),
         ([0.5], [2**60 + 1]),
+        ([0.5], pd.array([2**60 + 1], "int64[pyarrow]")),
         (np.array(["9999-12-31"], "M8[s]"), np.array(["2026-01-01"], "M8[ns]")),
         (np.array(["2026-01-01"], "M8[ns]"), np.array(["9999-12-31"], "M8[s]")),
     ],
@@ -397,6 +416,8 @@ def test_the_sample_has_the_same_share_of_each_append():
         ({"X": scipy.sparse.csr_array(X)}, "X of the new rows is sparse, but .* dense"),
         ({"X": X.reshape(12, 1, 2)}, r"shape of a sample of the new rows is \(1, 2\)"),
         ({"X": X[:0], "y": []}, "it needs a row"),
+        ({"X": np.full((12, 2), 2**60 + 1)}, "would round some integers"),
+        ({"y": np.full(12, 2**60 + 1)}, "would round some integers"),
         ({"y": None}, "y of the new rows is absent, but .* numeric"),
         ({"y": ["a"] * 12}, "y of the new rows is text"),
         ({"y": pd.Series(X[:, 0], name="cost")}, "y is named 'cost'"),

@@ -76,7 +76,8 @@ def test_ingest_keeps_the_ids_and_weights_of_arrays():
 
 
 def test_the_ids_of_a_table_do_not_become_a_feature():
-    source = dml.ingest(SALES, MemoryStore(), ids="units")
+    source = dml.ingest(SALES, MemoryStore(), ids="units", categorical=["price"])
+    assert dml.ingest(source, MemoryStore()).categories == source.categories
     assert dml.ingest(source, MemoryStore(), "price").ids.compute().tolist() == list(range(6))
     assert dml.ingest(source, MemoryStore(), "units").ids is None
 
@@ -106,13 +107,18 @@ def test_xarray_opens_all_groups_as_a_tree(store, tmp_path):
 def test_xarray_opens_the_groups_that_the_manifest_lists(tmp_path, is_replaced):
     store = tmp_path / "d.zarr"
     for _ in range(1 + is_replaced):
-        dml.write_dataset(store, X[:4], overwrite=True)
-    dml.write_dataset(store, X[4:], append=True)
+        dml.write_dataset(store, X[:4], ["no", "yes"] * 2, overwrite=True)
+    dml.write_dataset(store, X[4:], ["yes", "yes"], append=True)
 
     manifest = xr.open_zarr(store, consolidated=False).attrs["dask_dml"]
     groups = [manifest.get("version"), *manifest.get("appended", [])]
     parts = [xr.open_zarr(store, group=group, consolidated=False) for group in groups]
-    np.testing.assert_array_equal(xr.concat(parts, "row")["X"], X)
+    for part in parts:
+        part["y"] = "row", np.take(part.attrs["dask_dml"]["classes"], part["y"].to_numpy())
+    found = xr.concat(parts, "row")
+    np.testing.assert_array_equal(found["X"], X)
+    assert found["y"].to_numpy().tolist() == ["no", "yes", "no", "yes", "yes", "yes"]
+    assert f"/{groups[1]}/sample" in xr.open_groups(store, engine="zarr", consolidated=False)
 
 
 def test_a_variable_that_xarray_has_added_is_not_overwritten(tmp_path):

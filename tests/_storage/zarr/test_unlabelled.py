@@ -96,8 +96,15 @@ def test_a_fit_without_a_target_explains_how_to_join_stores():
     np.testing.assert_allclose(Ridge().fit(dataset, y).coef_, Ridge().fit(X, y).coef_, rtol=1e-10)
 
 
+def test_a_feature_may_be_named_y():
+    table = pd.DataFrame(X[:, :2], columns=["x", "y"])
+    dataset = ingest(table, MemoryStore())
+    pd.testing.assert_frame_equal(dataset.to_frame().compute(), table)
+    assert ingest(dataset, MemoryStore(), target="y").y.compute().tolist() == X[:, 1].tolist()
+
+
 def test_a_fit_without_target_and_ids_explains_how_to_name_one():
-    with pytest.raises(DataError, match=r"has no target.*ingest\(store, new_store, target="):
+    with pytest.raises(DataError, match=r"has no target.*ingest the store again with target="):
         Ridge().fit(write_dataset(MemoryStore(), X))
 
 
