@@ -78,7 +78,10 @@ def open_with_staged(earlier: Dataset, staged: Group) -> Dataset:
     location = earlier._location
     manifest: Any = staged.attrs["dask_dml"]
     (opened,) = open_appended(location, {"appended": [name_version(manifest["uid"])]})
-    return Dataset(location, StoredRows((*earlier._rows.parts, Part.open(*opened, location.url))))
+    grown = Dataset(location, StoredRows((*earlier._rows.parts, Part.open(*opened, location.url))))
+    if grown._table.dtypes:
+        grown._read_table(grown._name_vectors(), keeps_codes=False)  # This tries the dtypes.
+    return grown
 
 
 def rewriting_error(earlier: Dataset, obstacle: str) -> IncompatibleError:

@@ -251,13 +251,15 @@ def _unite_dtypes(name: str, parts: Sequence[Schema]) -> StoredDtype:
     last = dtypes[-1]
     if not isinstance(last, dict) or last["ordered"]:  # An order lists all categories.
         return last
-    lists = [dtype["categories"] for dtype in dtypes if isinstance(dtype, dict)]
+    listed = [dtype for dtype in dtypes if isinstance(dtype, dict) and dtype["categories"]]
+    if not listed:
+        return last
     # A column that was blank at first may have listed categories of another kind.
-    is_text = [any(isinstance(value, str) for value in each) for each in lists if each]
-    alike = [
-        each for each, kind in zip(filter(None, lists), is_text, strict=True) if kind == is_text[-1]
-    ]
-    return last | {"categories": unite_categories(alike or lists)}
+    is_text = isinstance(listed[-1]["categories"][0], str)
+    alike = [each for each in listed if isinstance(each["categories"][0], str) == is_text]
+    united = {"categories": unite_categories([each["categories"] for each in alike])}
+    has_one_dtype = len({each.get("dtype") for each in alike}) == 1
+    return (alike[-1] if has_one_dtype else {}) | united | {"ordered": False}
 
 
 def _unite_classes(parts: Sequence[Schema]) -> list[Any] | None:

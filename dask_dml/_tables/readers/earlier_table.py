@@ -36,7 +36,7 @@ from dask_dml._tables.readers.column_storage import (
     list_categories,
 )
 from dask_dml._tables.readers.file_schema import CsvOptions
-from dask_dml._utils.objects import shorten_reprs
+from dask_dml._utils.objects import shorten_reprs, without_keys
 from dask_dml.errors import DataError
 
 _KINDS = {"bool": "booleans", "integer": "numbers", "single": "numbers", "float": "numbers"}
@@ -266,7 +266,9 @@ class EarlierTable:
         if not self._have_room(stored["categories"], column):
             return "category"
         if not isinstance(own, dict) or column.type == "":
-            own = stored | {"categories": list_categories(column, name)}
+            fits = column.type == "" or own == stored.get("dtype")
+            kept = stored if fits else without_keys(stored, ["dtype"])
+            own = kept | {"categories": list_categories(column, name)}
         if not stored["ordered"]:
             return own | {"ordered": False}
         known = list(map(category_name, stored["categories"]))

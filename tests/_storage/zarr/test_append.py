@@ -285,6 +285,14 @@ def test_numbers_are_rounded_only_on_request():
     assert ingest_in_turn(tables, MemoryStore(), dtype="float32").X.dtype == np.float32
 
 
+@pytest.mark.parametrize("step", [1, -1])
+def test_categories_of_other_dtypes_keep_their_values(step):
+    values = [np.array([1000]), np.array([1], np.int8)][::step]
+    tables = [pd.DataFrame({"c": pd.Categorical(each)}) for each in values]
+    grown = ingest_in_turn([*tables, pd.DataFrame({"c": [70_000]})], MemoryStore())
+    assert grown.to_frame()["c"].compute().tolist() == [*np.concatenate(values), 70_000]
+
+
 def test_categories_do_not_mix_text_and_numbers():
     store = MemoryStore()
     columns = [pd.Categorical([None], ["a", "b"]), pd.Categorical([1, 2])]
