@@ -141,12 +141,8 @@ def _describe_categories(dtype: Any, column: ColumnSummary, name: str) -> Stored
         return "category"
     described = {"categories": categories.tolist(), "ordered": bool(dtype.ordered)}
     is_inferred = pd.Index(described["categories"]).dtype == categories.dtype
-    is_numeric = categories.dtype.kind in "iuf"
-    return (
-        described | {"dtype": str(categories.dtype)}
-        if is_numeric and not is_inferred
-        else described
-    )
+    needs_dtype = not is_inferred and (categories.dtype.kind in "iuf" or categories.empty)
+    return described | {"dtype": str(categories.dtype)} if needs_dtype else described
 
 
 def open_column(series: Any, dtype: StoredDtype, lengths: tuple[int, ...]) -> FramePartitions:

@@ -10,7 +10,7 @@ import pandas as pd
 import pyarrow as pa
 import pytest
 from dateutil import tz
-from hypothesis import given, settings
+from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 from pandas.testing import assert_frame_equal
 from zarr.storage import MemoryStore
@@ -117,7 +117,9 @@ CUTS = st.sets(st.integers(1, 13), max_size=2)
 
 
 @pytest.mark.slow
-@settings(max_examples=6)
+# pandas warns when Hypothesis has it print float16.
+@pytest.mark.filterwarnings("ignore:overflow encountered:RuntimeWarning:pandas.io.formats.format")
+@settings(max_examples=6, phases=[Phase.generate])  # The next test shrinks, in far less time.
 @given(tables(COLUMNS), CUTS)
 def test_a_table_of_all_dtypes_comes_back(table, cuts):
     check_round_trip(table, cuts)
@@ -125,6 +127,7 @@ def test_a_table_of_all_dtypes_comes_back(table, cuts):
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("name", COLUMNS)
+@pytest.mark.filterwarnings("ignore:overflow encountered:RuntimeWarning:pandas.io.formats.format")
 @settings(max_examples=15)
 @given(data=st.data(), cuts=CUTS)
 def test_each_dtype_comes_back(name, data, cuts):
