@@ -170,7 +170,7 @@ def take_chunked(rows: NDArray[np.int64], row_chunks: tuple[int, ...], array: da
 
 def cut_rows(array: da.Array, row_chunks: tuple[int, ...]) -> da.Array:
     """Like ``rechunk``, but for blocks of any type that `stack_rows` takes."""
-    locations = _locate_chunks(array.chunks[0], row_chunks)
+    locations = locate_chunks(array.chunks[0], row_chunks)
     return _gather(array, locations, row_chunks, token=tokenize(array.name, row_chunks))
 
 
@@ -254,7 +254,7 @@ class RowLocations(NamedTuple):
 _NO_ROWS = RowLocations(blocks=[0], selections=[slice(0)], order=None)
 
 
-def _locate_chunks(old_chunks: Sequence[int], new_chunks: Sequence[int]) -> Iterator[RowLocations]:
+def locate_chunks(old_chunks: Sequence[int], new_chunks: Sequence[int]) -> Iterator[RowLocations]:
     """Locate the rows of each new chunk in the old ones."""
     edges = chunk_edges(old_chunks)
     for start, stop in pairwise(chunk_edges(new_chunks)):
@@ -483,7 +483,7 @@ def _rechunk(data: Any, row_chunks: tuple[int, ...]) -> Any:
     (frame,) = freeze_frames(data)
     if data.take.lengths == row_chunks:
         return frame
-    return _gather_across_partitions(frame, _locate_chunks(data.take.lengths, row_chunks))
+    return _gather_across_partitions(frame, locate_chunks(data.take.lengths, row_chunks))
 
 
 def open_column(values: Any, row_chunks: tuple[int, ...], argument: str) -> ChunkedColumn:

@@ -10,7 +10,6 @@ on another worker, writes identical bytes. Values are copied as they are stored.
 from __future__ import annotations
 
 import math
-from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
@@ -42,7 +41,7 @@ from dask_dml._partitions.collections.compute import (
     current_workers,
     is_cluster,
 )
-from dask_dml._partitions.collections.indexing import cut_rows
+from dask_dml._partitions.collections.indexing import cut_rows, locate_chunks
 from dask_dml._storage.zarr.atomic_write import Destination, explaining_write_errors, staged_write
 from dask_dml._storage.zarr.column_arrays import ColumnArrays
 from dask_dml._storage.zarr.feature_formats import FeatureFormat, SparseFeatures
@@ -60,7 +59,7 @@ from dask_dml._storage.zarr.store import (
     written_chunks,
 )
 from dask_dml._storage.zarr.stored_rows import ReadChunk, StoredRows
-from dask_dml._utils.batches import batch_slices, chunk_edges, consecutive_slices, iter_batches
+from dask_dml._utils.batches import batch_slices, consecutive_slices, iter_batches
 from dask_dml._utils.config import DELAY_S, shows_progress_bars
 from dask_dml._utils.objects import without_keys
 from dask_dml._utils.worker_memory import MemoryBudget
@@ -322,18 +321,17 @@ class _RowCopy:
     def plan(self, source: BlockGrid, target: BlockGrid, window_bytes: int) -> list[CopyTask]:
         """Create a task for each window."""
         height = target.row_chunks[0]
-        edges = chunk_edges(source.row_chunks)
         # The size per row is doubled, because stacking the source chunks copies their rows.
         itemsize = 2 * self.row_bytes
         windows = plan_windows(
             (target.n_rows,), (max(source.row_chunks),), (height,), itemsize, window_bytes
         )
         tasks = []
-        for ((start, stop),) in windows:
-            pieces = [
-                (self.chunks[i], slice(max(start - edges[i], 0), stop - edges[i]))
-                for i in range(bisect_right(edges, start) - 1, bisect_left(edges, stop))
-            ]
+        lengths = [stop - start for ((start, stop),) in windows]
+        locations = locate_chunks(source.row_chunks, lengths)
+        for ((start, stop),), location in zip(windows, locations, strict=True):
+            chunks = [self.chunks[i] for i in location.blocks]
+            pieces = list(zip(chunks, location.selections, strict=True))
             numbers = _chunk_range(start, stop, height)
             copy = partial(_copy_rows, pieces, self.columns, self.write, numbers, height)
             is_done = all(map(self.is_written, numbers))
@@ -342,7 +340,7 @@ class _RowCopy:
 
 
 def _copy_rows(
-    pieces: Sequence[tuple[ReadChunk, slice]],
+    pieces: Sequence[tuple[ReadChunk, slice | NDArray[np.int32]]],
     columns: slice | None,
     write: Callable[[int, Any], object],
     numbers: range,
