@@ -197,11 +197,11 @@ class Output:
         """Write the status file, with the current time."""
         _write_file(self.location, STATUS_FILE, self._format_status(job))
 
-    def commit_status(self, job: StoredJob, found: FileRevision) -> None:
+    def commit_status(self, job: StoredJob, status_file: FileRevision) -> None:
         """Like `write_status`, unless another submission has written since the file was found."""
         if self.location.folder is not None:
             self.location.folder.mkdir(parents=True, exist_ok=True)
-        if not found.commit_bytes(self._format_status(job).encode()):
+        if not status_file.commit_bytes(self._format_status(job).encode()):
             raise self.refusal("has just been taken by another job")
 
     def _format_status(self, job: StoredJob) -> str:
@@ -274,7 +274,7 @@ class OutputWriter:
         If the output already holds the finished model, it is only checked, and nothing is written.
         """
         with self._explaining_errors():
-            found = FileRevision.read(self._location.at(STATUS_FILE))
+            status_file = FileRevision.read(self._location.at(STATUS_FILE))
             stored = self.output.inspect()
         is_same_submission = stored is not None and stored.token == self._job.token
         if stored is not None:
@@ -285,20 +285,20 @@ class OutputWriter:
                 return
             self._job = replace(self._job, data_hash=stored.data_hash)
 
-        self._take_lease(is_same_submission, found)
+        self._take_lease(is_same_submission, status_file)
         self._continue_log()
         self._keep_writing("status", self._send_heartbeat, _HEARTBEAT_S)
         if stored is not None:
             self._load_state(stored)
         self._keep_writing("state", self._write_state, _POLL_S)
 
-    def _take_lease(self, is_same_submission: bool, found: FileRevision) -> None:
+    def _take_lease(self, is_same_submission: bool, status_file: FileRevision) -> None:
         if is_same_submission:
             # A job that is already under way should not fail because the disk has filled up.
             self._attempt("status", self._write_status)
         else:
             with self._explaining_errors():
-                self.output.commit_status(self._job, found)
+                self.output.commit_status(self._job, status_file)
         self._has_lease = True
 
     def _continue_log(self) -> None:

@@ -92,8 +92,8 @@ class _TableFolder:
     def _list_files(self, folder: str) -> dict[str, dict[str, Any]]:
         """Return the status of each file below a folder, by its relative path."""
         self._filesystem.invalidate_cache()
-        found = self._filesystem.find(folder, detail=True)
-        return {path.removeprefix(f"{folder}/"): status for path, status in found.items()}
+        statuses = self._filesystem.find(folder, detail=True)
+        return {path.removeprefix(f"{folder}/"): status for path, status in statuses.items()}
 
     def _list_tables(self) -> dict[str, dict[str, Any]]:
         """List the files that a reader of this folder would take for parts of one table."""

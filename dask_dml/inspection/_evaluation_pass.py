@@ -56,7 +56,7 @@ from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.inspection._error_analysis import analyze_predictions, has_one_target
 from dask_dml.inspection._group_errors import compute_terms
-from dask_dml.inspection._named_values import find_unused_columns
+from dask_dml.inspection._named_values import get_unused_columns
 from dask_dml.metrics._evaluate import (
     compute_scores,
     flatten_labels,
@@ -111,7 +111,7 @@ class FittedSteps:
         # If the first step is a `TableVectorizer`, its encoders know how to parse each text column.
         table_encoder = getattr(first_step, "_encoder", None)
         self._encoders = getattr(table_encoder, "columns", {})
-        self.unused_columns = find_unused_columns(model)
+        self.unused_columns = get_unused_columns(model)
 
     def select_columns(self, columns: Iterable[Any]) -> list[Any]:
         """Return the columns that the model was fitted on, leaving out extras such as the target.

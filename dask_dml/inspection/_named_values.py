@@ -24,7 +24,7 @@ _START = re.compile(r"(?<![^\W_])")
 _END = re.compile(r"(?![^\W_])")
 
 
-def find_unused_columns(model: BaseEstimator) -> set[str]:
+def get_unused_columns(model: BaseEstimator) -> set[str]:
     """Return the columns that a `TableVectorizer` or a `ColumnTransformer` of a model drops."""
     unused: set[str] = set()
     for step in iter_unwrapped_steps(model):
@@ -35,7 +35,7 @@ def find_unused_columns(model: BaseEstimator) -> set[str]:
             for name, branch, _ in step.transformers_:
                 if branch != "drop":
                     selected = step.feature_names_in_[step._transformer_to_input_indices[name]]
-                    used.update(set(selected) - find_unused_columns(branch))
+                    used.update(set(selected) - get_unused_columns(branch))
             unused.update(set(step.feature_names_in_) - used)
     return unused
 
