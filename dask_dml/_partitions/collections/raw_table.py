@@ -17,6 +17,7 @@ from dask_dml._numerics.matrix.categorical import CategoricalBlock, empty_codes
 from dask_dml._numerics.matrix.operations import BlockMatrix, empty_csr
 from dask_dml._partitions.collections.raw_columns import RawColumns, drop_blank, rearrange
 from dask_dml._partitions.values.dtypes import as_text, category_name, is_dictionary
+from dask_dml._partitions.values.parse_text import parse_times
 from dask_dml._utils.batches import chunk_edges
 from dask_dml._utils.objects import index_by_value
 
@@ -206,10 +207,15 @@ def _match_categories(values: pd.Categorical, dtype: pd.CategoricalDtype) -> pd.
     return pd.Categorical.from_codes(np.append(positions, -1)[values.codes], dtype=dtype)
 
 
-def cast_column(values: Any, dtype: StoredDtype) -> Any:
-    """Convert a pandas array to a chunk of those `RawTable.arrays` that have this dtype."""
+def cast_column(values: Any, dtype: StoredDtype, time_formats: Sequence[str]) -> Any:
+    """Convert a pandas array to a chunk of those `RawTable.arrays` that have this dtype.
+
+    If the dtype is that of dates, text is parsed in the only one of the ``time_formats``.
+    """
     import pandas as pd
 
+    if time_formats and is_dictionary(values.dtype) and as_pandas_dtype(dtype).kind == "M":
+        values = pd.array(parse_times(as_text(values), time_formats[0]))
     if choose_value_type(dtype).kind != "O":
         return _restore(values, dtype, keeps_codes=False)
     if is_dictionary(values.dtype):

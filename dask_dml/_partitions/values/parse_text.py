@@ -196,6 +196,10 @@ class TextSummary:
     def nbytes(self) -> int:
         return _PATTERN_BYTES * len(self.patterns)
 
+    def is_all_in(self, form: str) -> bool:
+        """Whether a datetime format parses every value that is not a missing-value marker."""
+        return self.times[form] == self.n_known
+
     def count_times(self, form: str) -> int:
         """Count the rows that parse in a datetime format, or else as ISO 8601."""
         if form == ISO:

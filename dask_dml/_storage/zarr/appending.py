@@ -13,6 +13,7 @@ from numpy.typing import ArrayLike
 
 from dask_dml._partitions.collections.base_dataset import BaseDataset
 from dask_dml._partitions.collections.compute import compute_tasks, to_parts
+from dask_dml._partitions.values.dtypes import INEXACT_INTEGER
 from dask_dml._storage.zarr.atomic_write import Destination
 from dask_dml._storage.zarr.dataset import Dataset, open_single_dataset
 from dask_dml._storage.zarr.locations import list_names, name_version, resolve_location
@@ -21,8 +22,6 @@ from dask_dml._storage.zarr.store import Group, open_appended
 from dask_dml._storage.zarr.stored_rows import StoredRows
 from dask_dml._utils.objects import shorten_reprs
 from dask_dml.errors import DataError, IncompatibleError, StoreFormatError
-
-_LARGEST_EXACT = 2.0**53
 
 
 class Output(NamedTuple):
@@ -165,4 +164,4 @@ def check_stays_exact(name: str, stored: da.Array, new: da.Array, is_local: bool
 
 
 def _is_rounded(block: ArrayLike) -> bool:
-    return bool(np.any(np.abs(np.asarray(block, np.float64)) >= _LARGEST_EXACT))
+    return bool(np.any(np.abs(np.asarray(block, np.float64)) >= INEXACT_INTEGER))

@@ -95,6 +95,16 @@ class Schema:
         """The entries of a `RawTable`, with ``paths`` for its arrays. Only `ingest` has some."""
         return dict(self.manifest.get("table", {}))
 
+    @property
+    def time_formats(self) -> dict[str, list[str]]:
+        """The formats that fit each column that some parts hold as text such as 01/02/2026."""
+        return dict(self.manifest.get("time_formats", {}))
+
+    def plan_column(self, name: str) -> Convert:
+        """Return a function that gives a chunk of `Part.open_column` the dtype of all parts."""
+        dtype = self.table["dtypes"][name]
+        return partial(cast_column, dtype=dtype, time_formats=self.time_formats.get(name, []))
+
 
 @dataclass(frozen=True, eq=False)
 class Part:
@@ -164,10 +174,6 @@ class Part:
         is_same = source == whole.columns
         rearrange = None if is_same else plan_rearranging(source, whole.columns)
         return partial(_convert_block, rearrange, whole.features.dtype)
-
-    def plan_column(self, name: str, whole: Schema) -> Convert:
-        """Return a function that gives a chunk of `open_column` the dtype of all parts."""
-        return partial(cast_column, dtype=whole.table["dtypes"][name])
 
     def plan_vector(self, name: str, whole: Schema, dtype: np.dtype[Any]) -> Convert:
         """Return a function that gives a chunk of `open_vector` this dtype, and all labels."""

@@ -109,7 +109,7 @@ class StoredRows:
 
     def _list_column_chunks(self, name: str) -> list[ReadChunk]:
         return self._list_chunks(
-            lambda part: (part.open_column(name), part.plan_column(name, self.schema))
+            lambda part: (part.open_column(name), self.schema.plan_column(name))
         )
 
     def _list_chunks(

@@ -24,6 +24,7 @@ from dask_dml._partitions.values.dtypes import (
     plain_column,
     type_of,
 )
+from dask_dml._partitions.values.parse_text import infer_time_format
 from dask_dml._storage.zarr.write_dataset import MAX_LABELS
 from dask_dml._tables.encoding.encoders import CategoryEncoder
 from dask_dml._tables.encoding.select_encoder import EncoderOptions, choose_encoder
@@ -84,6 +85,15 @@ def list_categories(column: ColumnSummary, name: str) -> list[Any]:
             f"column {name!r} has categories beyond the range of int64: convert it with astype(str)"
         ) from None
     return categories
+
+
+def list_ambiguous_formats(columns: Mapping[str, ColumnSummary]) -> dict[str, list[str]]:
+    """Return the formats that fit each column of text whose days could also be its months."""
+    return {
+        name: sorted(filter(column.text.is_all_in, column.text.times))
+        for name, column in columns.items()
+        if column.type == "text" and infer_time_format(column.text) == ""
+    }
 
 
 def is_exact_in_features(name: str, column: ColumnSummary, dtype: Any, raw: RawColumns) -> bool:

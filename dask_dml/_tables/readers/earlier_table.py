@@ -1,8 +1,9 @@
 """Fits a table to the dataset that it is appended to, whose columns keep their roles and storage.
 
 A column's dtype may widen, as it would in one table of all rows, but its kind stays: numbers,
-booleans, text, dates or durations. Only a column that has been blank so far takes any kind, and
-integer categories take text, since a CSV file does not tell these apart.
+booleans, text, dates or durations. The exceptions are what the first CSV files cannot tell: a
+column that has been blank takes any kind, integer categories take text, and text such as
+01/02/2026 becomes dates once a file shows which number is the day.
 """
 
 from __future__ import annotations
@@ -46,12 +47,12 @@ _KINDS = {"bool": "booleans", "integer": "numbers", "single": "numbers", "float"
 class EarlierTable:
     """An ingested dataset, as far as it decides how further rows are stored.
 
-    ``filled`` names the columns that it holds as numbers only because they are blank so far, and
-    in which the new rows have other values.
+    ``revised`` names the columns whose kind the new rows decide, since the earlier ones are blank
+    or are ambiguous dates.
     """
 
     dataset: Dataset
-    filled: Collection[str] = field(default=())
+    revised: Collection[str] = field(default=())
 
     @cached_property
     def dtypes(self) -> dict[str, Any]:
@@ -66,6 +67,10 @@ class EarlierTable:
     def rounds(self) -> bool:
         """Whether dtype="float32" was asked for. Version 0.3 has not recorded that."""
         return bool(self.dataset._rows.schema.manifest.get("rounds"))
+
+    @property
+    def time_formats(self) -> dict[str, list[str]]:
+        return self.dataset._rows.schema.time_formats
 
     @property
     def notations(self) -> dict[str, Notation]:
@@ -107,7 +112,8 @@ class EarlierTable:
     def adapt(self, options: CsvOptions) -> CsvOptions:
         """Let CSV files be read like the earlier ones, where their own values leave a choice."""
         columns = self.dataset._raw_columns
-        texts = [name for name in self.dtypes if self._get_kind(name) == "text"]
+        undated = [name for name in self.dtypes if name not in self.time_formats]
+        texts = [name for name in undated if self._get_kind(name) == "text"]
         return replace(
             options,
             na_values=[*options.na_values, *columns.na_values],
@@ -145,25 +151,43 @@ class EarlierTable:
         in_index = [name for name in index if name in named]
         check_same_names(dataset, list(self.dtypes), [*columns, *in_index])
 
-    def check_kinds(self, columns: Mapping[str, ColumnSummary]) -> EarlierTable:
-        """Raise DataError if a column has changed its kind, and note which are ``filled`` now."""
-        filled = []
+    def check_kinds(
+        self, columns: Mapping[str, ColumnSummary], notations: Mapping[str, Notation]
+    ) -> EarlierTable:
+        """Raise DataError if a column has changed its kind, and note which are ``revised`` now."""
+        revised = []
         for name, column in columns.items():
             kind = _KINDS.get(column.type, column.type)
             stored_kind = self._get_kind(name)
             is_long = column.type == "integer" and is_beyond_floats(column, "float64")
+            fits_text = notations.get(name, Notation()).time in self.time_formats.get(name, [])
             if kind in ("", stored_kind):
                 if is_long and self._is_blank_feature(name):
-                    filled.append(name)
-            elif not stored_kind or self._is_blank_feature(name):
-                filled.append(name)
+                    revised.append(name)
+            elif fits_text or not stored_kind or self._is_blank_feature(name):
+                revised.append(name)
             elif not (kind == "text" and self._has_integer_codes(name)):
                 raise DataError(
                     f"column {name!r} holds {kind}, but {stored_kind} in {self.dataset.url}: "
                     "convert it, or tell how to read it with na_values, decimal or thousands. To "
                     "change the store instead, overwrite it with its converted read_frame(store)"
                 )
-        return replace(self, filled=filled)
+        return replace(self, revised=revised)
+
+    def narrow_time_formats(
+        self, columns: Mapping[str, ColumnSummary], notations: Mapping[str, Notation]
+    ) -> dict[str, list[str]]:
+        """Return those of the ``time_formats`` that fit the new rows too."""
+        narrowed = {}
+        for name, forms in self.time_formats.items():
+            column = columns[name]
+            if name in self.revised:
+                narrowed[name] = [notations[name].time]
+            elif column.type != "text":
+                narrowed[name] = forms
+            elif fitting := [form for form in forms if column.text.is_all_in(form)]:
+                narrowed[name] = fitting
+        return narrowed
 
     def _get_kind(self, name: str) -> str:
         """Return the kind of a column's values, or "" if it has no categories but the blank."""
@@ -227,7 +251,7 @@ class EarlierTable:
         """Return a column's dtype in all rows. It may list only the categories of the new ones."""
         stored: StoredDtype = self.dtypes[name]
         is_apart = name in self.dataset._table.arrays
-        if name in self.filled:
+        if name in self.revised:
             return _allow_blanks(own)
         if isinstance(stored, dict):
             return self._extend_categories(name, stored, own, column)

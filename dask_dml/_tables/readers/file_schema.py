@@ -21,7 +21,7 @@ import pyarrow.compute as pc
 from numpy.typing import NDArray
 
 from dask_dml._partitions.values import parse_text
-from dask_dml._partitions.values.dtypes import NEARLY_ALL
+from dask_dml._partitions.values.dtypes import INEXACT_INTEGER, NEARLY_ALL
 from dask_dml._partitions.values.notation import Notation
 from dask_dml._partitions.values.parse_text import (
     BOOLEANS,
@@ -202,7 +202,7 @@ def choose_types(
         chosen = _choose_type(summary, number_formats[name], missing_marks, is_english)
         known_time = options.known_times.get(name, ISO)
         is_ambiguous = parse_text.infer_time_format(summary) == ""
-        if is_ambiguous and summary.times[known_time] == summary.n_known:
+        if is_ambiguous and summary.is_all_in(known_time):
             chosen = ColumnType("datetime64[us]", missing_marks, time=known_time)
         is_categorical = name in options.categorical
         if isinstance(chosen, _StaysText):
@@ -496,5 +496,5 @@ def _parse_integers(text: pa.Array, wanted: ColumnType) -> pa.Array:
         return without_plus.cast(pa.uint64() if wanted.kind == "u" else pa.int64())
     # Other notations, such as "1,000", are parsed as floats.
     floats = parse_text.parse_numbers(text, wanted.number, is_strict=True)
-    may_be_rounded = np.abs(floats) >= 2.0**53
+    may_be_rounded = np.abs(floats) >= INEXACT_INTEGER
     return pa.array(np.where(may_be_rounded, np.nan, floats), from_pandas=True)

@@ -57,6 +57,7 @@ from dask_dml._tables.readers.column_storage import (
     estimate_row_nbytes,
     holds_categories,
     is_exact_in_features,
+    list_ambiguous_formats,
     list_categories,
     open_column,
 )
@@ -370,8 +371,16 @@ def _ingest_frame(
     target = roles.non_features.get("target")
     counted = {name for name in (*roles.categorical, target) if name}
     summary = summarize_table(lazy_frame, SummaryOptions(counted), is_local=is_local)
+    notations = get_notations(frame)
+    time_formats = {}
+    undecided = [name for name in roles.features if name not in roles.categorical]
     if earlier is not None:
-        earlier = earlier.check_kinds(summary.columns)
+        earlier = earlier.check_kinds(summary.columns, notations)
+        dated = [name for name in earlier.revised if name in earlier.time_formats]
+        roles = replace(roles, categorical=without_keys(roles.categorical, dated))
+        time_formats = earlier.narrow_time_formats(summary.columns, notations)
+        undecided = list(earlier.revised)
+    time_formats |= list_ambiguous_formats({name: summary.columns[name] for name in undecided})
     _check_types(summary.columns, roles, label)
     _check_missing(summary, roles, missing, label)
     roles = _choose_features(roles, summary, earlier)
@@ -384,7 +393,6 @@ def _ingest_frame(
     )
     raw_columns = replace(raw_columns, decimals=get_decimals(frame), na_values=na_values)
     rounds = dtype == "float32" or (earlier is not None and earlier.rounds)
-    notations = get_notations(frame)
     if earlier is not None:
         raw_columns = earlier.add_notes(raw_columns)
         notations = earlier.add_notations(notations)
@@ -428,7 +436,7 @@ def _ingest_frame(
         is_local=is_local,
         raw_columns=raw_columns,
         table=table,
-        for_appends={"dropped": dropped, "rounds": rounds},
+        for_appends={"dropped": dropped, "rounds": rounds, "time_formats": time_formats},
     )
     return write_rows(rows, stored_target, output, **blocks)
 
@@ -600,7 +608,7 @@ def _choose_features(
         if earlier is not None and name in roles.categorical:
             is_categorical = earlier.keeps_categories(name, column)
             is_number = False
-        elif earlier is not None and name not in earlier.filled:
+        elif earlier is not None and name not in earlier.revised:
             is_categorical = False
             is_number = name in earlier.dataset._raw_columns.names
         else:

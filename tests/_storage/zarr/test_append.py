@@ -11,6 +11,7 @@ import numpy as np
 import pandas as pd
 import pytest
 import scipy.sparse
+from distributed import Client
 from pandas.testing import assert_frame_equal
 from sklearn.metrics import log_loss
 from sklearn.pipeline import make_pipeline
@@ -176,6 +177,18 @@ def test_workers_append_and_fit(store, days, client):
 
 
 @pytest.mark.exhaustive
+def test_a_merge_is_appended_by_a_worker_of_many_threads(store, days):
+    new = make_day(4, n_rows=5_000)
+    left = dd.from_pandas(new.drop(columns="amount"), npartitions=16)
+    right = dd.from_pandas(new[["order", "amount"]].iloc[::-1], npartitions=16)
+    options = {"threads_per_worker": 16, "memory_limit": "1GB", "dashboard_address": ":0"}
+    with Client(n_workers=1, **options):
+        table = dml.ingest(left.merge(right, on="order"), store, append=True).to_frame().compute()
+    expected = pd.concat([*days, new])
+    assert_frame_equal(*(each.set_index("order").sort_index() for each in (table, expected)))
+
+
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("suffix", ["csv", "parquet"])
 def test_thirty_days_are_like_one_ingest_and_cost_alike(tmp_path, suffix):
     paths = [tmp_path / f"day-{day}.{suffix}" for day in range(30)]
@@ -229,6 +242,19 @@ CSV_FILES = {
     "booleans after blanks": ["a;b\n1;\n2;\n", "a;b\n1;true\n", "a;b\n3;\n"],
     "text that looks like numbers": ["a;b\n1;A7\n", "a;b\n2;007\n3;1.50\n"],
     "days that look like months": ["a;b\n1;31.01.2026\n", "a;b\n2;01.02.2026\n"],
+    "days that look like months at first": [
+        "a;b\n1;01/02/2026\n2;NA\n",
+        "a;b\n1;\n",
+        "a;b\n1;12/02/2026\n",
+        "a;b\n2;13/02/2026\n",
+        "a;b\n2;01/03/2026\n",
+    ],
+    "many such times": [
+        "a;b\n" + "".join(f"1;02/01/2026 10:{minute:02}\n" for minute in range(60)),
+        "a;b\n2;02/13/2026 10:00\n",
+    ],
+    "blanks before such days": ["a;b\n1;\n", "a;b\n1;01/02/2026\n", "a;b\n2;13/02/2026\n"],
+    "words after such days": ["a;b\n1;01/02/2026\n", "a;b\n1;x\n2;y\n3;z\n", "a;b\n2;13/02/2026\n"],
     "months first": ["a;b\n1;01/31/2026\n", "a;b\n2;02/01/2026\n"],
     "decimal commas": ["a;b\n1;2,5\n", "a;b\n2;1,250\n"],
     "long ids, then none": ["a;b\n1;123456789012345678\n", "a;b\n2;\n"],
@@ -239,6 +265,7 @@ CSV_FILES = {
 
 @pytest.mark.slow(quick_cases=2)
 @pytest.mark.parametrize("texts", CSV_FILES.values(), ids=CSV_FILES)
+@pytest.mark.filterwarnings("ignore:.*some columns stay text")
 def test_a_csv_file_is_read_like_the_earlier_ones(tmp_path, texts):
     paths = write_files(tmp_path, *texts)
     assert_same_dataset(ingest_in_turn(paths, MemoryStore()), dml.ingest(paths, MemoryStore()))
@@ -261,6 +288,16 @@ def test_days_and_months_do_not_change_places(tmp_path):
     paths = write_files(tmp_path, "day,x\n01/13/2026,1\n", "day,x\n14/01/2026,2\n")
     with pytest.raises(IngestError, match=r"'day' has dates like %d/%m/%Y, but %m/%d/%Y"):
         ingest_in_turn(paths, MemoryStore())
+
+
+@pytest.mark.filterwarnings("ignore:.*some columns stay text")
+def test_a_repartition_keeps_dates_that_were_text(tmp_path):
+    paths = write_files(tmp_path, "day,x\n01/02/2026,1\n", "day,x\n13/02/2026,2\n")
+    for n_before in (1, 2):
+        store = tmp_path / f"{n_before}.zarr"
+        ingest_in_turn(paths[:n_before], store).repartition(store, "horizontal", overwrite=True)
+        days = dml.ingest(paths[1], store, append=True).to_frame()["day"].compute()
+        assert days.dt.strftime("%d %b").tolist() == ["01 Feb", *["13 Feb"] * n_before]
 
 
 def test_dropped_columns_and_marks_of_blanks_are_remembered(tmp_path):
