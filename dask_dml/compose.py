@@ -52,6 +52,7 @@ from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml._utils.objects import has_our_base, join_reprs, without_none
 from dask_dml._utils.pipelines import flatten_pipeline, is_identity
 from dask_dml.errors import DataError, IncompatibleError
+from dask_dml.metrics._nested_models import check_whole_frame, copy_for_blocks
 from dask_dml.preprocessing._base import LazyTransformer
 from dask_dml.preprocessing._input import open_input
 
@@ -473,7 +474,9 @@ class _Branch(NamedTuple):
     def _transform_by_partition(self, n_features: int) -> BranchOutput:
         """Apply a transformer that does not support lazy data to each partition."""
         meta = np.empty((0, n_features))
-        converter = partial(_transform_part, self.transformer, self.is_scalar, meta)
+        check_whole_frame(self.transformer, self._input)
+        copied = copy_for_blocks(self.transformer)
+        converter = partial(_transform_part, copied, self.is_scalar, meta)
         return BranchOutput(self.table.frame, snapshot_function(converter), meta)
 
 

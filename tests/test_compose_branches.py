@@ -192,7 +192,8 @@ def test_a_branch_that_could_not_be_loaded_is_not_saved(tmp_path):
 
 
 def test_a_table_vectorizer_warns_once_for_all_partitions():
-    columns = make_column_transformer((TableVectorizer(), ["channel"]), SCALED).fit(TICKETS)
+    vectorizer = TableVectorizer(on_mismatch="warn")
+    columns = make_column_transformer((vectorizer, ["channel"]), SCALED).fit(TICKETS)
     with pytest.warns(UserWarning, match="channel") as caught:
         columns.transform(with_empty_partition(TICKETS.assign(channel="fax"))).compute()
     assert len(caught) == 1

@@ -52,8 +52,8 @@ VECTORIZER_OPTIONS: dict[str, dict[str, Any]] = {
     "splines": {"is_flag": True, "help": "Bin numbers and times, for non-linear effects."},
     "interactions": {"is_flag": True, "help": "Add features for pairs of columns that interact."},
     "on_mismatch": {
-        "type": click.Choice(["warn", "raise"]),
-        "help": "What the model does if new files do not match these; by default it warns.",
+        "type": click.Choice(["auto", "raise", "warn"]),
+        "help": "What to do if new files do not match these; auto refuses unusable columns.",
     },
 }
 

@@ -62,7 +62,7 @@ def _parse_out(value: str) -> str:
 @columns_option("--keep", "Column of the input files to copy to the output.")
 @click.option(
     "--on-mismatch",
-    type=click.Choice(["warn", "raise"]),
+    type=click.Choice(["auto", "raise", "warn"]),
     help="What to do if files do not match the training data; by default the model's setting.",
 )
 @cluster_options

@@ -14,7 +14,7 @@ from dask_dml._partitions.collections.raw_columns import RawColumns, drop_blank
 from dask_dml._partitions.values.dtypes import float_type
 from dask_dml._partitions.values.notation import get_notations
 from dask_dml._tables.encoding.encoders import TableEncoder
-from dask_dml._tables.encoding.schema import reconcile
+from dask_dml._tables.encoding.schema import is_partial, reconcile
 from dask_dml._tables.encoding.stored_encoding import make_check, make_encoder
 from dask_dml._tables.readers.read_frame import are_table_files, open_for_model
 from dask_dml._utils.call_site import warn_at_call_site
@@ -57,7 +57,7 @@ def read_like_training(
         needs_rounding = columns.dtype == "float32" and float_type(table.dtypes) != columns.dtype
         return table.astype(np.float32) if needs_rounding else table
     encoder = make_encoder(columns, kind)
-    check = make_check(columns)
+    check = make_check(columns, is_partial(step))
     if notations := get_notations(table):
         table, check = reconcile(table, notations, encoder, check)
     return table_of(table).encode(encoder, check)

@@ -65,7 +65,7 @@ from dask_dml.metrics._evaluate import (
     score_rows,
 )
 from dask_dml.metrics._labels import Label, is_known_class, unknown_classes_error
-from dask_dml.metrics._nested_models import copy_for_blocks, split_model
+from dask_dml.metrics._nested_models import check_whole_frame, copy_for_blocks, split_model
 from dask_dml.metrics._outputs import Outputs, describe_outputs
 from dask_dml.metrics._plan import GraphPlan, Plan, ScoredSamples
 
@@ -241,6 +241,7 @@ def run_test_pass(
         weight = scored.sample_weight
     else:
         target, weight = opened.target_and_weight(model)
+        check_whole_frame(model, opened.X)
         plan, outcomes = _map_parts(test_part, opened, target, weight)
     # Each outcome is a pair: the scored rows of one part, and its summary.
     blocks = plan.map(getitem, outcomes, 0)

@@ -49,8 +49,7 @@ class _BlockwiseModel:
 
     def __init__(self, model: BaseEstimator, X: Any, target_shape: tuple[int, ...]) -> None:
         self._fitted = copy_for_blocks(model)
-        self._X = X
-        self._checked_X = check_whole_frame(model, X)  # once for all methods
+        check_whole_frame(model, X)  # once for all methods
         self._target_shape = target_shape
 
     def __getattr__(self, name: str) -> Any:
@@ -66,8 +65,7 @@ class _BlockwiseModel:
 
     def _map(self, method: str, X: object) -> object:
         """Apply the model's method to each block of X, and return the lazy result."""
-        # For the X that this stand-in was made for, reuse the check that `__init__` has set up.
-        rows = open_rows(match_dataset(self._fitted, self._checked_X if X is self._X else X))
+        rows = open_rows(match_dataset(self._fitted, X))
         names = get_expected_names(self._fitted, rows)
         features = rows.collections("an estimator of another package").container
         empty = self._make_empty_result(method)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from copy import copy, deepcopy
-from dataclasses import replace
 from typing import Any, NamedTuple
 
 from sklearn.base import BaseEstimator
@@ -12,6 +11,7 @@ from sklearn.frozen import FrozenEstimator
 from sklearn.model_selection import FixedThresholdClassifier, TunedThresholdClassifierCV
 
 from dask_dml._inputs.containers import container_of
+from dask_dml._inputs.raw_input import get_raw_columns, read_like_training
 from dask_dml._runtime.runtime import Runtime
 from dask_dml._utils.pipelines import (
     flatten_pipeline,
@@ -76,36 +76,40 @@ def iter_layers(model: BaseEstimator) -> Iterator[SplitModel]:
         yield from iter_layers(wrapped[0])
 
 
-def check_whole_frame(model: BaseEstimator, X: object) -> Any:
-    """Let a leading `TableVectorizer` check a Dask DataFrame as one batch; return the X to use.
+def check_whole_frame(model: BaseEstimator, X: object) -> None:
+    """Warn or raise if X is a table, and one of its columns is unusable for a model in all rows.
 
-    The copies that transform single partitions do not check for empty or all-unseen columns, so
-    that is done here. A strict vectorizer raises at once, and any other warns when the returned
-    frame is computed.
+    The copies that see single partitions cannot tell; see `skip_batch_checks`.
     """
-    first_step = list_first_steps(model)[0]
-    if is_vectorizer(first_step) and container_of(X).table is not None:
-        return first_step._check_whole_frame(X)
-    return X
+    table = container_of(X).table
+    if table is None:
+        return
+    step = list_first_steps(model)[0]
+    if is_vectorizer(step):
+        step._check_whole_table(table)
+    elif hasattr(step, "transformers_") and hasattr(step, "feature_names_in_"):
+        for name, branch, _ in step.transformers_:
+            names = step.feature_names_in_[step._transformer_to_input_indices[name]]
+            is_complete = set(names) <= set(table.values.columns)
+            if not isinstance(branch, str) and len(names) and is_complete:
+                check_whole_frame(branch, table.values[list(names)])
+    elif get_raw_columns(step) is not None:
+        read_like_training(step, X)  # Only its check is needed, not its result.
 
 
 def skip_batch_checks(copied_step: BaseEstimator) -> None:
-    """Make a step accept columns that are empty or all unseen, if it is a `TableVectorizer`.
+    """Make a step that checks raw rows accept a column that is unusable in all rows that it sees.
 
-    These are normal in one partition of sorted rows, or when partial dependence sets a column to a
+    That is normal in one partition of sorted rows, or when partial dependence sets a column to a
     constant.
     """
-    if is_vectorizer(copied_step):
-        # Pretend that all training values were missing and rare, so that no batch can have more.
-        copied_step._schema = {
-            name: replace(column, missing=1.0, rare=1.0)
-            for name, column in copied_step._schema.items()
-        }
+    if is_vectorizer(copied_step) or get_raw_columns(copied_step) is not None:
+        copied_step._sees_partitions = True
 
 
 def is_vectorizer(step: BaseEstimator) -> bool:
     """Whether a step is a fitted `TableVectorizer`, which is in a layer above this module."""
-    return hasattr(type(step), "_check_whole_frame") and hasattr(step, "_schema")
+    return hasattr(type(step), "_check_whole_table") and hasattr(step, "_schema")
 
 
 def copy_for_blocks(model: Any) -> Any:

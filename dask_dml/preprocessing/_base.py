@@ -77,7 +77,6 @@ from dask_dml._partitions.collections.base_dataset import BaseDataset
 from dask_dml._partitions.collections.conversion import unwrap_if_array
 from dask_dml._partitions.collections.coordinates import read_coordinates
 from dask_dml._partitions.values.dtypes import check_numeric, float_type, plain_decimals, type_of
-from dask_dml._partitions.values.parse_warnings import warn_of_columns
 from dask_dml._storage.models.persistence import SavedWhole
 from dask_dml._tables.encoding.summaries import TableSummary
 from dask_dml._tables.encoding.summarize import Summarizer
@@ -215,7 +214,7 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         """
         check_is_fitted(self)
         opened, like = open_like_training(self, X)
-        self._warn_of_parsed_dates(opened)
+        self._refuse_parsed_dates(opened)
         return in_container(opened.transform(self, **options), like, self)
 
     @available_if(lambda self: hasattr(super(), "inverse_transform"))
@@ -324,16 +323,16 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
         """Return the view of a dataset whose features this transformer is to take."""
         return dataset
 
-    def _warn_of_parsed_dates(self, opened: TransformerInput) -> None:
-        """Warn of parsed dates in place of text, since they would not match its categories."""
+    def _refuse_parsed_dates(self, opened: TransformerInput) -> None:
+        """Raise DataError for dates in place of text, since they would not match its categories."""
         if not self._text_columns:
             return
-        changes = {
-            str(name): f"{dtype} values, but training had text: convert them, or fit again"
-            for name, dtype in opened.source.dtypes.items()
-            if dtype.kind == "M" and str(name) in self._text_columns
-        }
-        warn_of_columns(changes)
+        for name, dtype in opened.source.dtypes.items():
+            if dtype.kind == "M" and str(name) in self._text_columns:
+                raise DataError(
+                    f"column {name!r} has dtype {dtype}, but training had text: write the dates "
+                    "as they were then with .dt.strftime, or give the model the CSV files"
+                )
 
     def _csv_options(self) -> CsvOptions:
         """Return the options that parse CSV files in the same way as the training data."""

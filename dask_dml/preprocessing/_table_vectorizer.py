@@ -73,9 +73,10 @@ from dask_dml._tables.encoding.high_cardinality import TargetMeans
 from dask_dml._tables.encoding.interactions import choose_pairs
 from dask_dml._tables.encoding.schema import (
     BatchCheck,
+    check_partitions,
+    is_partial,
     learn_schema,
     reconcile,
-    watch_unusable_columns,
 )
 from dask_dml._tables.encoding.select_encoder import (
     CATEGORY_KINDS,
@@ -197,16 +198,16 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
     splines : bool, default False
         Whether to model non-linear effects by binning. Each numeric column gets up to 10 bins, and
         each datetime column up to 32 periods, with one feature each, such as "age=[25, 31)".
-    on_mismatch : {"warn", "raise"}, default "warn"
-        What `transform` does if a batch does not match the training data. Mismatches are:
+    on_mismatch : {"auto", "raise", "warn"}, default "auto"
+        What `transform` does if a batch does not match the training data. "auto" raises an error
+        if a column's time zone, unit or decimal mark is in doubt, or if the column is unusable:
+        empty, with only unseen categories, or with mostly unreadable values. That takes at least
+        five rows, and more if missing values or rare categories were common in training. Stray
+        unreadable values count as missing, with a warning.
 
-        - Values that cannot be parsed, or whose time zone or unit is in doubt.
-        - A column that is empty or has only unseen categories. This check needs at least five rows,
-          and more if missing values or rare categories were common in training.
-
-        "warn" issues one warning per batch. "raise" makes an extra pass over lazy data, so that it
-        raises before anything is predicted. If a column already had unparsable values in training,
-        new ones cause only a warning, even with "raise".
+        "raise" refuses those too, unless the column had some in training. "warn" refuses nothing.
+        Of lazy data, "auto" reads the first and the last partition at once, and the others only
+        if a column is unusable there. "raise" reads all.
 
     Attributes
     ----------
@@ -278,7 +279,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
     for_trees: bool = False
     interactions: bool = False
     splines: bool = False
-    on_mismatch: Literal["warn", "raise"] = "warn"
+    on_mismatch: Literal["auto", "raise", "warn"] = "auto"
 
     # Target means that ignore the model's weights are nearly always a mistake.
     __metadata_request__fit: ClassVar[dict[str, bool]] = {"sample_weight": True}
@@ -346,11 +347,11 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         Raises
         ------
         DataError
-            If X lacks a column that is used, or if ``on_mismatch="raise"`` and X does not match the
-            training data.
+            If X lacks a column that is used, or does not match the training data; see
+            ``on_mismatch``.
         """
         check_is_fitted(self)
-        check_choice(self, "on_mismatch", "warn", "raise")
+        check_choice(self, "on_mismatch", "auto", "raise", "warn")
         X = open_for_model(self, X).frame if are_table_files(X) else _open_stored(X)
         check_coordinates(self, X)
         table = _as_rows(X, self._encoder)
@@ -361,7 +362,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
             )
         if not hasattr(self, "feature_names_in_") and hasattr(table, "columns"):
             table = self._name_by_position(table)
-        check = BatchCheck(self._schema, raises=self.on_mismatch == "raise")
+        check = BatchCheck(self._schema, self.on_mismatch, is_partial(self))
         if notations := get_notations(X):
             # X was read from files. Correct any columns that were parsed differently in training.
             table, check = reconcile(table, notations, self._encoder, check)
@@ -372,17 +373,14 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         """See `match_dataset`."""
         return True
 
-    def _check_whole_frame(self, frame: Any) -> Any:
-        """Compare a Dask DataFrame's columns with the training data, over all partitions at once.
-
-        Returns the same rows, not encoded. A mismatch raises now, or warns when they are computed.
-        """
-        if self.on_mismatch == "raise":
-            self.transform(frame)  # Only its check is needed, not its lazy result.
-            return frame
+    def _check_whole_table(self, table: Table) -> None:
+        """Warn or raise if a column is unusable in all rows."""
+        frame = table.values
+        if self.on_mismatch != "warn" or not table.is_lazy:
+            self.transform(frame)  # Only its check is needed, not its result.
+            return
         named = frame if hasattr(self, "feature_names_in_") else self._name_by_position(frame)
-        check = BatchCheck(self._schema, raises=False)
-        return watch_unusable_columns(self._encoder, check, frame, list(map(str, named.columns)))
+        check_partitions(self._encoder, named, BatchCheck(self._schema, self.on_mismatch))
 
     def _name_by_position(self, table: Any) -> Any:
         """Give unnamed columns the labels that they had in `fit`: integers, or x0, x1, ...

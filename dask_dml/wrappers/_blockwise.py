@@ -66,7 +66,7 @@ from dask_dml._runtime.supervision import supervised
 from dask_dml._tables.encoding.encoders import NamedBlock
 from dask_dml._tables.readers.read_frame import are_table_files, open_for_model
 from dask_dml._utils.param_validation import no_effect, with_parameters
-from dask_dml._utils.pipelines import check_can_predict, get_wrapped, list_first_steps
+from dask_dml._utils.pipelines import check_can_predict, get_wrapped, walk_steps
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.metrics._nested_models import check_whole_frame, skip_batch_checks
 from dask_dml.metrics._scorer import adapt_to_lazy_data, resolve_scoring, uses_only_predictions
@@ -278,9 +278,9 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
         # A column may look unusable in one partition, so a leading `TableVectorizer` checks the
         # whole frame instead. We may turn off its checks of partitions only in a copy.
         if rows.container.table is not None:
+            check_whole_frame(model, rows.X)
             model = deepcopy(model)
-            rows = replace(rows, X=check_whole_frame(self._model, rows.X))
-            for step in list_first_steps(model):
+            for step in walk_steps(model):
                 skip_batch_checks(step)
         return self._map_lazily(
             model, method, rows, names=self._block_names(X), keeps_index=not _are_files(X)

@@ -168,13 +168,15 @@ def test_keeping_columns_of_a_dataset_is_refused(freight, tmp_path):
 
 
 @pytest.mark.filterwarnings("default")
-def test_a_mismatch_is_one_warning_or_an_error_without_a_file(freight, tmp_path):
+def test_a_mismatch_is_an_error_without_a_file_or_one_warning(freight, tmp_path):
     for number in range(3):
         (tmp_path / f"{number}.csv").write_text("km;kind\n" + "5;NEW\n" * 2)
     line = "predict", freight, tmp_path / "?.csv", "--out", tmp_path / "out.csv"
-    assert "'kind': only unseen" in call(*line, "--on-mismatch", "raise", status=1).stderr
+    error = call(*line, status=1).stderr
+    assert "'kind': only unseen" in error
+    assert "accept it with --on-mismatch warn" in error
     assert not (tmp_path / "out.csv").exists()
-    assert call(*line).stderr.count("'kind': only unseen") == 1
+    assert call(*line, "--on-mismatch", "warn").stderr.count("'kind': only unseen") == 1
 
 
 @pytest.mark.slow

@@ -76,8 +76,7 @@ def test_a_row_has_the_same_prediction_alone_as_a_dict_and_in_other_frames(order
         np.testing.assert_array_equal(model.predict_proba(X.iloc[[row]]), expected[[row]])
         np.testing.assert_array_equal(model.predict_proba(X.iloc[row].to_dict()), expected[[row]])
     np.testing.assert_array_equal(model.predict_proba(pl.from_pandas(X)), expected)
-    with pytest.warns(UserWarning, match="'merchant': only unseen categories"):
-        new = model.predict_proba(X[:50].assign(merchant="never seen"))
+    new = model.predict_proba(X[:50].assign(merchant=[X["merchant"].iloc[0], *["never seen"] * 49]))
     assert np.isfinite(new).all()
 
 

@@ -107,10 +107,9 @@ def test_later_tables_may_have_other_columns_orders_and_categories(orders, model
     expected = model.predict_proba(X)
     other = X[X.columns[::-1]].drop(columns=["currency", "order_id"]).assign(more=1)
     np.testing.assert_array_equal(model.predict_proba(other), expected)
-    with pytest.warns(UserWarning, match="'merchant': only unseen categories"):
-        new = model.predict_proba(X.assign(merchant="never seen"))
-    with pytest.warns(UserWarning, match="'merchant': empty"):
-        rare = model.predict_proba(X.assign(merchant=None))
+    is_known = np.arange(len(X)) < 5
+    new = model.predict_proba(X.assign(merchant=X["merchant"].where(is_known, "never seen")))
+    rare = model.predict_proba(X.assign(merchant=X["merchant"].where(is_known)))
     np.testing.assert_array_equal(new, rare)
 
 
@@ -354,8 +353,11 @@ def test_files_may_write_dates_and_amounts_in_their_own_form(customers, n_typed)
 def test_values_that_cannot_be_read_are_named(customers, column, value, expected):
     _, typed, fitted = customers
     row = typed.iloc[0].to_dict() | {column: value}
-    for rows in (row, pd.DataFrame([row] * 20)):
-        with pytest.warns(UserWarning, match=f"'{column}': {value!r} .*missing.*{expected}"):
+    message = f"'{column}': {value!r} .*missing.*{expected}"
+    with pytest.raises(DataError, match=message):
+        fitted.transform(pd.DataFrame([row] * 20))
+    for rows in (row, pd.DataFrame([row, *[typed.iloc[0].to_dict()] * 19])):
+        with pytest.warns(UserWarning, match=message):
             found = fitted.transform(rows)
         missing = fitted.transform(row | {column: None})  # says nothing
         np.testing.assert_array_equal(np.asarray(found)[:1], missing)

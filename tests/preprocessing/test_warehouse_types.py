@@ -15,7 +15,7 @@ from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import scale
 
 import dask_dml as dml
-from dask_dml.errors import DataWarning, IncompatibleError
+from dask_dml.errors import DataError, DataWarning, IncompatibleError
 from dask_dml.impute import SimpleImputer
 from dask_dml.linear_model import Ridge
 from dask_dml.naive_bayes import GaussianNB
@@ -110,15 +110,18 @@ def test_whole_decimals_are_exact_labels(tmp_path, read):
     assert GaussianNB().fit(rows[["x"]], rows["y"]).classes_.tolist() == [2**60, 2**60 + 1]
 
 
-def test_an_encoder_warns_of_dates_that_it_knows_as_text(tmp_path):
+def test_an_encoder_refuses_dates_that_it_knows_as_text(tmp_path):
     days = pd.DataFrame({"day": pd.date_range("2024", periods=2).date})
     days.to_parquet(tmp_path / "a.parquet")
     with pytest.warns(DataWarning, match="JSON"):
         encoder = OneHotEncoder(handle_unknown="ignore", sparse_output=False).fit(days.astype(str))
-    with pytest.warns(DataWarning, match="'day'.*training had text"):
+    with pytest.raises(DataError, match=r"'day'.*training had text.*strftime"):
         encoder.transform(tmp_path)
+    days.to_csv(path := tmp_path / "a.csv", index=False)
+    for X in (path, days.assign(day=pd.to_datetime(days["day"]).dt.strftime("%Y-%m-%d"))):
+        assert_array_equal(np.asarray(encoder.transform(X)), np.eye(2))
     with pytest.warns(DataWarning, match="JSON"):
-        assert_array_equal(np.asarray(encoder.fit_transform(tmp_path)), np.eye(2))
+        assert_array_equal(np.asarray(encoder.fit_transform(tmp_path / "a.parquet")), np.eye(2))
 
 
 @pytest.mark.parametrize("encoder", [OneHotEncoder, Categorizer])

@@ -10,13 +10,15 @@ from __future__ import annotations
 import math
 import re
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
+from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import partial
 from numbers import Real
 from operator import call
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias
 
 import numpy as np
 import pandas as pd
@@ -62,6 +64,7 @@ from dask_dml._tables.encoding.encoders import (
 )
 from dask_dml._tables.encoding.select_encoder import EncoderChoice
 from dask_dml._tables.encoding.summaries import ColumnSummary, TableSummary
+from dask_dml._utils.context import set_within
 from dask_dml._utils.objects import shorten_text
 from dask_dml._utils.resources import release_arrow_memory
 from dask_dml.errors import DataError
@@ -81,6 +84,11 @@ _FIRST_ROWS = 1_000
 # The key in `DataFrame.attrs` under which a partition stores (its index, the number of partitions).
 _POSITION_KEY = "dml-partition"
 _MARKS = {".": "a decimal point", ",": "a decimal comma"}
+
+_is_in_fold: ContextVar[bool] = ContextVar("is_in_fold", default=False)
+
+# The number of rows of a partition, and the fields of a `_ColumnFinding` for some of its columns.
+_Inspected: TypeAlias = tuple[int, Mapping[str, Any]]
 
 
 @dataclass(frozen=True)
@@ -190,14 +198,15 @@ def _is_time(text: str) -> bool:
 class _ColumnFinding(NamedTuple):
     """The problems that were found in one column of one partition.
 
-    - ``n_unusable``: the partition's length if no row has a usable value, and otherwise 0.
+    - ``n_unusable``: the number of rows without a usable value, including blanks.
     - ``n_odd``: the number of rows with an unparsable value or an unseen category.
     - ``values``: the counts of the most frequent values in those ``n_odd`` rows.
     - ``expected``: a description of valid input for use in messages, such as "numbers like 4.50".
-    - ``hint``: a warning that the unit or time zone has changed since training, or "" if not.
+    - ``hint``: a message that the unit or time zone has changed since training, or "" if not.
     - ``caveat``: a warning about valid values, which never becomes an error, or "".
     """
 
+    n_rows: int
     n_unusable: int
     n_odd: int
     values: Mapping[str, int]
@@ -210,13 +219,17 @@ class _ColumnFinding(NamedTuple):
 class BatchCheck:
     """Validates new data against the schema of the training data.
 
-    A mismatch raises a DataError if ``raises`` is True, and otherwise causes a warning.
-    ``misread`` maps column names to messages about mismatches that are known before any row is
-    read, such as a different decimal separator; see `reconcile`.
+    - ``on_mismatch``: which mismatches raise DataError; see `TableVectorizer`. The others warn.
+    - ``is_partial``: whether the rows are only a part of a batch, so that it means nothing if a
+      column is unusable in all of them.
+    - ``misread``: messages about the columns whose mismatch is known before any row is read, such
+      as a different decimal separator; see `reconcile`.
     """
 
     schema: Mapping[str, ColumnSchema]
-    raises: bool
+    on_mismatch: Literal["auto", "raise", "warn"]
+    is_partial: bool = False
+    remedy: str = "Correct it, fit again, or accept it with TableVectorizer(on_mismatch='warn')"
     misread: Mapping[str, str] = field(default_factory=dict)
 
     def inspect(
@@ -236,9 +249,10 @@ class BatchCheck:
         schema = self.schema[encoder.column]
         hint = _describe_unit_change(encoder, schema, values)
         caveat = _describe_far_times(encoder, values) or _describe_later_ids(schema, values)
-        if is_all_unusable or odd_counts or hint or caveat:
+        if n_unusable or hint or caveat:
             finding = _ColumnFinding(
-                n_unusable=n_unusable if is_all_unusable else 0,
+                n_rows=len(unusable),
+                n_unusable=n_unusable,
                 n_odd=odd_counts.total(),
                 values=dict(odd_counts.most_common(_MAX_VALUES)),
                 expected=encoder.expected,
@@ -247,46 +261,63 @@ class BatchCheck:
             )
             findings[encoder.column] = tuple(finding)  # workers send only built-in types
 
-    def judge(self, parts: Sequence[tuple[int, Mapping[str, Any]]]) -> dict[str, str]:
+    def judge(self, parts: Sequence[_Inspected]) -> dict[str, str]:
         """Combine the results of `inspect` into one message for each column that has a mismatch.
 
-        ``parts`` holds a pair (number of rows, findings) for each partition. If ``raises`` is set,
-        a mismatch raises DataError, unless it is only a caveat, or unparsable values in a column
-        that had some in training too.
+        Raises DataError instead if ``on_mismatch`` says so. Caveats never do, nor do stray
+        unparsable values in a column that had some in training too.
         """
         n_rows = sum(n for n, _ in parts)
+        is_strict = self.on_mismatch == "raise"
         # Whoever sends a few rows, or has asked for errors, needs the value to correct it.
-        min_named_rows = 1 if self.raises or n_rows < MIN_NAMED_ROWS else MIN_NAMED_ROWS
+        min_named_rows = 1 if is_strict or n_rows < MIN_NAMED_ROWS else MIN_NAMED_ROWS
         messages = dict(self.misread)
         is_error = bool(self.misread)
         for name, findings in _group_by_column(parts).items():
             schema = self.schema[name]
-            unparsed_message = _describe_unparsed_values(findings, n_rows, min_named_rows)
-            unusable_message = _describe_unusable(findings, n_rows, schema, min_named_rows)
+            is_lost = (
+                not self.is_partial and _estimate_chance(findings, n_rows, schema) <= _UNLIKELY
+            )
+            values_message = _describe_unparsed_values(findings, n_rows, min_named_rows)
+            is_newly_unparsed = values_message and not schema.has_unread
+            if is_lost and not values_message:
+                values_message = _describe_unusable(findings, n_rows, schema, min_named_rows)
             # `max` picks a non-empty message, and the same one for any order of the partitions.
             hint = max(finding.hint for finding in findings)
             caveat = max(finding.caveat for finding in findings)
-            is_newly_unparsed = unparsed_message and not schema.has_unread
-            if hint or unusable_message or is_newly_unparsed:
+            if hint or is_lost or (is_strict and is_newly_unparsed):
                 is_error = True
-            values_message = unparsed_message or unusable_message
             problems = [self.misread.get(name), hint, values_message, caveat]
             if message := "; ".join(filter(None, problems)):
                 messages[name] = message
-        if self.raises and is_error:
-            raise DataError(
-                describe_columns(
-                    messages,
-                    "X does not match the training data. Correct it, fit again, or accept it with "
-                    "TableVectorizer(on_mismatch='warn').",
-                )
-            )
+        if is_error and self.on_mismatch != "warn":
+            title = f"X does not match the training data. {self.remedy}."
+            raise DataError(describe_columns(messages, title))
         return messages
 
+    def is_suspect(self, parts: Sequence[_Inspected]) -> bool:
+        """Whether a batch that has these rows among others may have an unusable column."""
+        n_rows = sum(n for n, _ in parts)
+        for name, findings in _group_by_column(parts).items():
+            is_part_unparsed = any(
+                each.expected and 2 * each.n_odd > each.n_rows for each in findings
+            )
+            if is_part_unparsed or _estimate_chance(findings, n_rows, self.schema[name]) < 1.0:
+                return True
+        return not n_rows
 
-def _group_by_column(
-    parts: Sequence[tuple[int, Mapping[str, Any]]],
-) -> dict[str, list[_ColumnFinding]]:
+
+def is_partial(step: object) -> bool:
+    """Whether a fitted step sees only a fold, or a partition; see `skip_batch_checks`."""
+    return _is_in_fold.get() or "_sees_partitions" in vars(step)
+
+
+def within_fold() -> AbstractContextManager[None]:
+    """In this context, accept unusable columns, such as the group that a fold has held out."""
+    return set_within(_is_in_fold, True)
+
+
+def _group_by_column(parts: Sequence[_Inspected]) -> dict[str, list[_ColumnFinding]]:
     """Collect each column's findings from the (number of rows, findings) of the partitions."""
     by_column: dict[str, list[_ColumnFinding]] = {}
     for _, findings in parts:
@@ -336,28 +367,35 @@ def _describe_unparsed_values(
     return f"{describe_unparsed(n_unparsed, n_rows, n_values, example)}; give {expected}"
 
 
+def _estimate_chance(
+    findings: Sequence[_ColumnFinding], n_rows: int, schema: ColumnSchema
+) -> float:
+    """Return how likely a column is as unusable as this in rows like those of training.
+
+    That is 1 unless no row is usable, or most values cannot be parsed. The floor on the frequencies
+    keeps a batch of very few rows from being reported.
+    """
+    n_usable = n_rows - sum(finding.n_unusable for finding in findings)
+    n_odd = sum(finding.n_odd for finding in findings)
+    is_categorical = not findings[0].expected  # Only numbers and times have an expected format.
+    is_mostly_unparsed = not is_categorical and n_odd > n_usable and not schema.has_unread
+    chance_of_unparsed = _RAREST**n_odd if is_mostly_unparsed else 1.0
+    if n_usable:
+        return chance_of_unparsed
+    n_unseen = n_odd if is_categorical else 0
+    chance = max(schema.missing, _RAREST) ** (n_rows - n_unseen)
+    if n_unseen:
+        # If nearly all training rows were rare or missing, any mix of the two is plausible.
+        chance_of_any_mix = min(schema.missing + schema.rare, 1.0) ** n_rows
+        chance = max(chance * max(schema.rare, _RAREST) ** n_unseen, chance_of_any_mix)
+    return min(chance, chance_of_unparsed)
+
+
 def _describe_unusable(
     findings: Sequence[_ColumnFinding], n_rows: int, schema: ColumnSchema, min_named_rows: int
 ) -> str:
-    """Return a warning message if no row of a column has a usable value, and otherwise "".
-
-    There is no warning if this could be chance, given how common missing values and rare categories
-    were in the training data.
-    """
-    if sum(finding.n_unusable for finding in findings) < n_rows:
-        return ""
-    is_categorical = not findings[0].expected  # Only numbers and times have an expected format.
-    n_unseen = sum(finding.n_odd for finding in findings) if is_categorical else 0
-    # If nearly all training rows were rare or missing, any mix of the two is plausible.
-    chance_of_any_mix = min(schema.missing + schema.rare, 1.0) ** n_rows
-    if n_unseen and chance_of_any_mix > _UNLIKELY:
-        return ""
-    # The floor on the frequencies keeps a batch of very few rows from being reported.
-    chance_of_missing = max(schema.missing, _RAREST) ** (n_rows - n_unseen)
-    chance_of_unseen = max(schema.rare, _RAREST) ** n_unseen
-    if chance_of_missing * chance_of_unseen > _UNLIKELY:
-        return ""
-    if not n_unseen:
+    """Describe a column that has only blanks and unseen categories."""
+    if not any(finding.n_odd for finding in findings):
         percent = math.ceil(100 * (1 - schema.missing))
         return f"empty in all {n_rows:,} rows, but {percent} % of the training rows had a value"
     example, _ = _most_frequent(findings, min_named_rows)
@@ -397,7 +435,7 @@ def _describe_later_ids(schema: ColumnSchema, values: Column) -> str:
 
 
 def _describe_unit_change(encoder: Encoder, schema: ColumnSchema, values: Column) -> str:
-    """Return a warning message if a column's unit or time zone may differ from training.
+    """Return a message if a column's unit or time zone may differ from training.
 
     Examples are durations instead of plain numbers, and times that have gained or lost a UTC
     offset. Returns "" if there is no such difference.
@@ -494,7 +532,7 @@ def reconcile(
 
     Numbers are rescaled if the reader guessed another decimal separator, and times that had a UTC
     offset get their zone back. Returns the corrected table and a copy of ``check``. The copy's
-    ``misread`` field has a message for each column that may have been read differently.
+    ``misread`` field has a message for each column that cannot be corrected.
     """
     corrected = {}
     misread = {}
@@ -513,12 +551,11 @@ def reconcile(
             are_marks_swapped = {training_mark, notation.decimal} == {".", ","}
             if not are_marks_swapped:
                 continue
-            # Different separators are suspect only if one was guessed, now or in training.
-            if notation.is_guess or check.schema[name].is_guess:
-                misread[name] = _describe_swapped_marks(notation, training_mark)
             if notation.is_guess and notation.factor is not None:
                 # The factor is 1000 or 0.001, so further decimals are rounding errors.
                 corrected[name] = (table[name] * notation.factor).round(3)
+            elif notation.is_guess or check.schema[name].is_guess:
+                misread[name] = _describe_swapped_marks(notation, training_mark)
     if corrected:
         table = table.assign(**corrected)
     return table, replace(check, misread=misread)
@@ -528,8 +565,6 @@ def _describe_swapped_marks(notation: Notation, training_mark: str) -> str:
     """Say that the decimal separator differs from training, and how to correct the guessed one."""
     message = f"read with {_MARKS[notation.decimal]}, but training had {_MARKS[training_mark]}"
     if notation.is_guess:
-        if notation.factor is not None:
-            message += f", so the model multiplies the values by {notation.factor:g}"
         remedy = f"give the model the files, or use read_frame(..., decimal={training_mark!r})"
     else:
         message += ", which was a guess"
@@ -558,22 +593,21 @@ def encode_partitions(
 ) -> Any:
     """Lazily encode a Dask DataFrame, whose partitions have these ``lengths`` if they are known.
 
-    A check that raises makes a pass of its own right away. One that only warns runs while the
-    partitions are encoded. The result remembers the ``dataset`` that the table is of.
+    Unless the ``check`` only warns, it begins at once; see `check_partitions`. What remains of it
+    runs while the partitions are encoded. The result remembers the ``dataset`` of the table.
     """
     from dask_dml._compat.dask import map_with_position
 
-    encoder.check_columns(table.columns)
-    if not encoder.fold_columns:  # Folds depend on the unused columns too.
-        table = table[[name for name in table.columns if str(name) in encoder.columns]]
+    table = _select_used(encoder, table)
+    if (
+        check is not None
+        and check.on_mismatch != "warn"
+        and check_partitions(encoder, table, check)
+    ):
+        check = None
     encode = partial(_encode_partition, encoder)
-    if check is not None and check.raises:
-        inspect = snapshot_function(partial(_inspect_partition, encoder, check))
-        # `inspect` may be Delayed itself, so it is passed as an argument.
-        tasks = [delayed(call, pure=False)(inspect, part) for part in delayed_partitions(table)]
-        warn_of_columns(check.judge(compute_tasks(tasks, is_local=False)))
-    elif check is not None:
-        collected = PartitionFindings(check.judge)
+    if check is not None:
+        collected = PartitionFindings(replace(check, on_mismatch="warn").judge)
         encode = partial(_encode_partition, encoder, check=check, collected=collected)
         table = map_with_position(_tag_with_position, table)
     if isinstance(encoder, FrameEncoder):  # Its output is a DataFrame rather than an array.
@@ -591,61 +625,34 @@ def encode_partitions(
     return EncodedRows.of_frame(encoding)
 
 
-def watch_unusable_columns(
-    encoder: TableEncoder, check: BatchCheck, frame: dd.DataFrame, names: list[str]
-) -> dd.DataFrame:
-    """Return the frame with a lazy check for columns that are unusable in all partitions.
+def _select_used(encoder: TableEncoder, table: dd.DataFrame) -> Any:
+    encoder.check_columns(table.columns)
+    if encoder.fold_columns:  # Folds depend on the unused columns too.
+        return table
+    return table[[name for name in table.columns if str(name) in encoder.columns]]
 
-    The rows are unchanged, and the warning comes when they are computed. ``names`` are the labels
-    by which the encoder knows the columns.
+
+def check_partitions(encoder: TableEncoder, table: dd.DataFrame, check: BatchCheck) -> bool:
+    """Warn or raise if a Dask DataFrame has an unusable column. Return whether all rows were read.
+
+    One usable value clears a column, so the first and the last partition usually settle that. Only
+    a strict check, or a column that they leave suspect, takes a pass over all partitions.
     """
-    from dask_dml._compat.dask import map_with_position
+    partitions = delayed_partitions(_select_used(encoder, table))
 
-    collected = PartitionFindings(partial(_describe_unusable_columns, check.schema))
-    watch = partial(_watch_partition, encoder, check, collected, names)
-    watched: dd.DataFrame = map_partitions(watch, map_with_position(_tag_with_position, frame))
-    return watched
+    def inspect(function: Callable[..., _Inspected], parts: Sequence[Any]) -> list[_Inspected]:
+        # `snapshot` may be Delayed itself, so it is passed as an argument.
+        snapshot = snapshot_function(partial(function, encoder, check))
+        tasks = [delayed(call, pure=False)(snapshot, part) for part in parts]
+        return compute_tasks(tasks, is_local=False)
 
-
-def _watch_partition(
-    encoder: TableEncoder,
-    check: BatchCheck,
-    collected: PartitionFindings,
-    names: list[str],
-    part: pd.DataFrame,
-) -> pd.DataFrame:
-    """Add the findings of a partition to ``collected``, and return its rows unchanged."""
-    if _POSITION_KEY not in part.attrs:  # Dask's empty example
-        return part
-    part = part.copy(deep=False)
-    number, n_partitions = part.attrs.pop(_POSITION_KEY)
-    named = part.set_axis(names, axis=1)
-    # The first rows usually show that all columns are usable, which saves encoding the rest twice.
-    _, findings = _inspect_partition(encoder, check, named.iloc[:_FIRST_ROWS])
-    if any(_ColumnFinding(*fields).n_unusable for fields in findings.values()):
-        _, findings = _inspect_partition(encoder, check, named)
-    collected.add(number, n_partitions, len(part), findings)
-    return part
-
-
-def _describe_unusable_columns(
-    schema: Mapping[str, ColumnSchema], parts: Sequence[tuple[int, Mapping[str, Any]]]
-) -> dict[str, str]:
-    """Return a message for each column that is empty or has only unseen categories.
-
-    ``parts`` holds (number of rows, findings) for each partition. Columns with unparsable values
-    are skipped.
-    """
-    n_rows = sum(n for n, _ in parts)
-    by_column = _group_by_column(parts)
-    messages = {}
-    for name, column in schema.items():
-        findings = by_column.get(name)
-        if not findings or _describe_unparsed_values(findings, n_rows, MIN_NAMED_ROWS):
-            continue
-        if message := _describe_unusable(findings, n_rows, column, MIN_NAMED_ROWS):
-            messages[name] = message
-    return messages
+    if check.on_mismatch != "raise":
+        samples = inspect(_inspect_first_rows, [partitions[0], *partitions[1:][-1:]])
+        replace(check, is_partial=True).judge(samples)
+        if not check.is_suspect(samples):
+            return False
+    warn_of_columns(check.judge(inspect(_inspect_partition, partitions)))
+    return True
 
 
 def _tag_with_position(part: pd.DataFrame, number: int, n_partitions: int) -> pd.DataFrame:
@@ -655,9 +662,13 @@ def _tag_with_position(part: pd.DataFrame, number: int, n_partitions: int) -> pd
     return part
 
 
-def _inspect_partition(
-    encoder: TableEncoder, check: BatchCheck, part: pd.DataFrame
-) -> tuple[int, dict[str, Any]]:
+def _inspect_first_rows(encoder: TableEncoder, check: BatchCheck, part: pd.DataFrame) -> _Inspected:
+    """Inspect the first rows of a partition, or all of them if those leave a column suspect."""
+    inspected = _inspect_partition(encoder, check, part.iloc[:_FIRST_ROWS])
+    return _inspect_partition(encoder, check, part) if check.is_suspect([inspected]) else inspected
+
+
+def _inspect_partition(encoder: TableEncoder, check: BatchCheck, part: pd.DataFrame) -> _Inspected:
     """Encode a partition only to check it; return its length and its problems by column."""
     findings: dict[str, Any] = {}
     encoder.encode_block(part, partial(check.inspect, findings))
@@ -678,6 +689,8 @@ def _encode_partition(
     else:
         findings: dict[str, Any] = {}
         rows = encoder.encode_partition(part, partial(check.inspect, findings))
+        # A change of units is an error in any partition.
+        replace(check, is_partial=True).judge([(len(part), findings)])
         number, n_partitions = position
         collected.add(number, n_partitions, len(part), findings)
     return rows

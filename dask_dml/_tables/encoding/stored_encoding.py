@@ -57,11 +57,12 @@ def make_encoder(columns: RawColumns, kind: type[TableEncoder] = TableEncoder) -
     return kind(list(map(choose, columns.names)), np.dtype(columns.dtype))
 
 
-def make_check(columns: RawColumns) -> BatchCheck:
-    """Return a check that warns of unreadable numbers and of columns without a known category."""
+def make_check(columns: RawColumns, is_partial: bool) -> BatchCheck:
+    """Return a check that refuses columns of unreadable numbers or without a known category."""
     # A store does not record how often its numbers are missing.
     schema = {
         name: ColumnSchema(missing=0.0 if name in columns.encoded else 1.0, rare=0.0)
         for name in columns.names
     }
-    return BatchCheck(schema, raises=False)
+    remedy = "Correct it, or fit again. A pipeline with a TableVectorizer can be told to accept it"
+    return BatchCheck(schema, "auto", is_partial, remedy)

@@ -1,22 +1,29 @@
-"""New rows are read by the training schema, and mismatches get one warning or an error."""
+"""New rows are read by the training schema, and mismatches get an error or one warning."""
 
 from __future__ import annotations
 
 import datetime as dt
+from pathlib import Path
 
 import dask
 import dask.dataframe as dd
 import numpy as np
 import pandas as pd
 import pytest
+from sklearn.linear_model import LinearRegression
 from sklearn.pipeline import make_pipeline
+from sklearn.preprocessing import MaxAbsScaler
+from zarr.storage import MemoryStore
 
 import dask_dml as dml
 from dask_dml.compose import make_column_transformer
 from dask_dml.errors import DataError
 from dask_dml.inspection._evaluation_pass import run_test_pass
 from dask_dml.linear_model import Ridge
+from dask_dml.metrics import evaluate
+from dask_dml.model_selection import GridSearchCV, GroupKFold, cross_val_score
 from dask_dml.preprocessing import OneHotEncoder, StandardScaler, TableVectorizer
+from dask_dml.wrappers import ParallelPostFit
 
 N = 60
 
@@ -83,21 +90,26 @@ def test_integers_beside_decimal_commas_may_get_points_between_thousands(tmp_pat
 @pytest.mark.slow(quick_cases=1)
 @pytest.mark.filterwarnings("ignore:.*some columns stay text")
 @pytest.mark.parametrize("is_lazy", [False, True])
-def test_a_wrong_guess_of_read_frame_is_named_and_if_possible_undone(
-    tmp_path, trips, tonight, is_lazy
-):
+def test_a_wrong_guess_of_read_frame_is_undone_or_refused(tmp_path, trips, tonight, is_lazy):
     fitted = TableVectorizer().fit(german(trips, tmp_path / "past.csv"))
-    for n_rows, message in ((2, "decimal comma; give"), (1, "multiplies the values by 1000")):
-        frame = dml.read_frame(german(tonight[:n_rows], tmp_path / f"{n_rows}.csv"))
-        with pytest.warns(UserWarning, match=f"'km': read with a decimal point.*{message}"):
-            result = features(fitted, frame if is_lazy else frame.compute())
-    np.testing.assert_array_equal(result, features(fitted, tonight[:1]))
+
+    def read(n_rows, **options):
+        frame = dml.read_frame(german(tonight[:n_rows], tmp_path / f"{n_rows}.csv"), **options)
+        return features(fitted, frame if is_lazy else frame.compute())
+
+    np.testing.assert_array_equal(read(1), features(fitted, tonight[:1]))
+    with pytest.raises(DataError, match=r"'km': read with a decimal point.*decimal=','"):
+        read(2)
+    np.testing.assert_array_equal(read(2, decimal=","), features(fitted, tonight))
 
 
-def test_a_wrong_guess_in_training_is_named_when_a_later_file_shows_it(tmp_path, trips):
-    fitted = TableVectorizer().fit(german(trips[:20], tmp_path / "past.csv"))
-    with pytest.warns(UserWarning, match="'km'.*which was a guess"):
-        features(fitted, german(trips, tmp_path / "new.csv"))
+def test_a_wrong_guess_in_training_is_refused_when_a_later_file_shows_it(tmp_path, trips):
+    past = german(trips[:20], tmp_path / "past.csv")
+    new = german(trips, tmp_path / "new.csv")
+    with pytest.raises(DataError, match=r"'km'.*which was a guess.*decimal=','"):
+        features(TableVectorizer().fit(past), new)
+    fitted = TableVectorizer().fit(dml.read_frame(past, decimal=","))
+    np.testing.assert_array_equal(features(fitted, new), features(fitted, trips))
 
 
 @pytest.mark.slow(quick_cases=1)
@@ -114,9 +126,9 @@ def test_durations_are_read_in_any_notation(tmp_path, for_trees):
     for wait in ("1:30:00", "1h 30min", "PT1H30M", np.timedelta64(90, "m"), dt.timedelta(0, 5400)):
         np.testing.assert_array_equal(features(fitted, {"wait": wait}), expected[3:4])
     for wait in (90, "90"):
-        with pytest.warns(UserWarning, match="'wait': numbers count as seconds"):
+        with pytest.raises(DataError, match="'wait': numbers count as seconds"):
             fitted.transform({"wait": wait})
-    with pytest.warns(UserWarning, match="'wait': durations count as seconds"):
+    with pytest.raises(DataError, match="'wait': durations count as seconds"):
         TableVectorizer().fit(pd.DataFrame({"wait": np.arange(N) / 2})).transform(table)
 
 
@@ -146,15 +158,19 @@ def test_times_with_offsets_are_those_of_the_training_zone(tmp_path, calls):
             np.testing.assert_array_equal(features(fitted, batch), features(fitted, calls))
 
 
-def test_a_warning_says_if_only_one_of_training_and_batch_has_offsets(tmp_path, calls):
+def test_offsets_in_only_one_of_training_and_batch_are_refused(tmp_path, calls):
     calls.to_csv(path := tmp_path / "a.csv", index=False)
     local = calls.assign(at=calls["at"].dt.tz_localize(None))
     fitted = TableVectorizer().fit(local)
     for batch in (calls, calls.astype(str), path, {"at": "2024-04-01T08:30:00+02:00"}):
-        with pytest.warns(UserWarning, match="'at': times with a time zone"):
+        with pytest.raises(DataError, match="'at': times with a time zone"):
             features(fitted, batch)
-    with pytest.warns(UserWarning, match="'at': times without an offset"):
+    with pytest.raises(DataError, match="'at': times without an offset"):
         TableVectorizer().fit(path).transform(local.astype(str))
+    assert len(features(fitted, local.astype(str))) == N
+    late = pd.concat([local.astype(str), calls.astype(str)], ignore_index=True)
+    with pytest.raises(DataError, match="'at': times with a time zone"):
+        features(fitted, dd.from_pandas(late, 4))
 
 
 @pytest.fixture
@@ -167,12 +183,15 @@ def plans():
 @pytest.mark.slow(quick_cases=3)
 @pytest.mark.parametrize("for_trees", [False, True])
 @pytest.mark.parametrize("n_partitions", [0, 7])
-def test_one_warning_names_all_columns_that_are_empty_or_unseen(plans, for_trees, n_partitions):
+def test_one_message_names_all_columns_that_are_empty_or_unseen(plans, for_trees, n_partitions):
     fitted = TableVectorizer(for_trees=for_trees).fit(plans)
     batch = plans.assign(plan=plans["plan"].str.upper(), age=np.nan, day="?")
     batch = dd.from_pandas(batch, n_partitions) if n_partitions else batch
+    with pytest.raises(DataError, match=r"(?s)on_mismatch='warn'.*'plan'.*'age'.*'day'") as error:
+        fitted.transform(batch)
+    assert "PLUS" not in str(error.value)  # Only 30 rows have it.
     with pytest.warns(UserWarning, match="'plan': only unseen categories in 60 rows") as caught:
-        dask.compute(fitted.transform(batch))
+        dask.compute(fitted.set_params(on_mismatch="warn").transform(batch))
     (warning,) = caught
     assert "'age': empty in all 60 rows" in str(warning.message)
     assert "'day': empty in all 60 rows" in str(warning.message)
@@ -180,7 +199,7 @@ def test_one_warning_names_all_columns_that_are_empty_or_unseen(plans, for_trees
         fitted.set_params(on_mismatch="raise").transform(batch)
 
 
-@pytest.mark.parametrize("on_mismatch", ["warn", "raise"])
+@pytest.mark.parametrize("on_mismatch", ["auto", "raise", "warn"])
 def test_ordinary_batches_are_not_reported_as_mismatches(plans, on_mismatch):
     fitted = TableVectorizer(on_mismatch=on_mismatch).fit(plans)
     odd = plans.assign(plan="new", age=np.nan)
@@ -188,6 +207,7 @@ def test_ordinary_batches_are_not_reported_as_mismatches(plans, on_mismatch):
     features(fitted, odd[:4])
     features(fitted, odd[:0])
     features(fitted, dd.from_pandas(pd.concat([odd, plans[:1]], ignore_index=True), 4))
+    features(fitted, dd.from_pandas(pd.concat([odd, plans[:1], odd], ignore_index=True), 5))
     sparse = plans.assign(age=plans["age"].where(plans.index < 6))
     features(fitted.fit(sparse), sparse[10:40])
 
@@ -201,11 +221,96 @@ def test_unreadable_values_are_an_error_unless_training_had_some(plans):
         TableVectorizer(on_mismatch="raise").fit(batch).transform(batch)
 
 
+@pytest.mark.parametrize("n_partitions", [0, 1, 6])
+def test_stray_values_are_blanks_but_a_column_of_them_is_refused(plans, n_partitions):
+    def write_ages(rows):
+        batch = plans.astype({"age": str})
+        batch.loc[rows, "age"] = "CAD " + batch["age"]
+        return dd.from_pandas(batch, n_partitions) if n_partitions else batch
+
+    fitted = TableVectorizer().fit(plans)
+    with pytest.warns(UserWarning, match="'age'.*so 10 of 60 rows count as missing"):
+        encoded = features(fitted, write_ages(slice(9)))
+    blanks = plans.assign(age=plans["age"].where(plans.index > 9))
+    np.testing.assert_array_equal(encoded, features(fitted, blanks))
+    with pytest.raises(DataError, match=r"'age'.*so 45 of 60 rows count as missing"):
+        fitted.transform(write_ages(slice(15, None)))
+
+
+def test_ordinary_lazy_rows_are_cleared_by_two_partitions(plans):
+    reads = []
+
+    def read(start):
+        reads.append(start)
+        return plans[start : start + 10]
+
+    TableVectorizer().fit(plans).transform(dd.from_map(read, range(0, N, 10), meta=plans[:0]))
+    assert sorted(reads) == [0, 50]
+
+
+def fit_on_a_store(X, y):
+    return Ridge().fit(dml.ingest(X.assign(y=y), MemoryStore(), "y"))
+
+
+def in_a_branch(*steps):
+    return make_column_transformer((make_pipeline(*steps), ["plan"]), (StandardScaler(), ["age"]))
+
+
+FITS = {
+    "store": fit_on_a_store,
+    "trees": dml.tabular_pipeline("regressor").fit,
+    "branch": make_pipeline(in_a_branch(TableVectorizer()), Ridge()).fit,
+    "foreign step": make_pipeline(in_a_branch(TableVectorizer(), MaxAbsScaler()), Ridge()).fit,
+    "wrapped": ParallelPostFit(make_pipeline(TableVectorizer(), LinearRegression())).fit,
+    "wrapped branch": ParallelPostFit(
+        make_pipeline(in_a_branch(TableVectorizer()), LinearRegression())
+    ).fit,
+}
+
+
+@pytest.mark.slow(ci_cases=2)
+@pytest.mark.parametrize("fit", FITS.values(), ids=FITS)
+def test_every_call_judges_all_partitions_together(tmp_path, plans, fit):
+    X = plans[["plan", "age"]]
+    y = X["age"].to_numpy()
+    model = fit(X, y)
+    calls = (
+        lambda rows: dask.compute(model.predict(rows)),
+        lambda rows: evaluate(model, rows, y),
+        lambda rows: dml.write_report(model, tmp_path / "report.html", rows, y),
+    )
+    for call in calls:
+        call(dd.from_pandas(X.assign(plan=X["plan"].where(X.index >= 40, "new")), 3))
+        for unknown in (X.assign(plan="new"), dd.from_pandas(X.assign(plan="new"), 3)):
+            with pytest.raises(DataError, match="'plan': only unseen categories"):
+                call(unknown)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("n_partitions", [0, 3])
+def test_a_fold_may_hold_out_whole_categories(plans, n_partitions):
+    table = plans.assign(plan=list("abc") * (N // 3))
+    table = dd.from_pandas(table, n_partitions) if n_partitions else table
+    X = table[["plan", "age"]]
+    model = make_pipeline(TableVectorizer(), Ridge())
+    scores = cross_val_score(model, X, X["age"], cv=GroupKFold(3), groups=X["plan"])
+    assert min(scores) > 0.99
+    search = GridSearchCV(model, {"ridge__alpha": [0.1, 1.0]}, cv=GroupKFold(3))
+    assert search.fit(X, X["age"], groups=X["plan"]).best_score_ > 0.99
+
+
 def test_the_schema_is_saved(tmp_path, plans):
-    fitted = TableVectorizer(on_mismatch="raise").fit(plans)
+    fitted = TableVectorizer().fit(plans)
     dml.save(fitted, tmp_path / "new")
     with pytest.raises(DataError, match="'age': empty"):
         dml.load_model(tmp_path / "new").transform(plans.assign(age=None))
+
+
+def test_a_model_of_version_0_3_goes_on_warning():
+    model = dml.load_model(Path(__file__).parents[2] / "support" / "marked_model_0.3.zip")
+    blanks = pd.DataFrame(None, range(N), model.feature_names_in_)
+    with pytest.warns(UserWarning, match="empty in all 60 rows"):
+        assert np.isfinite(model.predict(blanks)).all()
 
 
 @pytest.mark.slow
@@ -227,7 +332,8 @@ def test_a_report_reads_files_by_the_schema_and_takes_no_partition_for_a_batch(t
 
 
 def test_the_warning_comes_with_the_result_if_dask_fuses_files(tmp_path, plans):
-    model = make_pipeline(TableVectorizer(), Ridge()).fit(plans[["plan"]], plans["age"])
+    model = make_pipeline(TableVectorizer(on_mismatch="warn"), Ridge())
+    model.fit(plans[["plan"]], plans["age"])
     dd.from_pandas(plans.assign(plan="new"), 6).to_parquet(tmp_path)
     frame = dd.read_parquet(tmp_path)
     predictions = model.predict(frame)

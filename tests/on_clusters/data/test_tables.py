@@ -67,11 +67,12 @@ def test_a_column_is_empty_only_if_it_is_on_all_workers(client):
     fitted = TableVectorizer().fit(table)
     late = dd.from_pandas(table.assign(x=np.nan, z=table["z"].where(table.index < 9)), 6)
     with pytest.warns(UserWarning, match="'x': empty in all 900 rows") as caught:
-        fitted.transform(late).compute()
+        fitted.set_params(on_mismatch="warn").transform(late).compute()
     (warning,) = caught
     assert "'z'" not in str(warning.message)
-    with pytest.raises(ValueError, match="'x': empty in all 900 rows"):
-        fitted.set_params(on_mismatch="raise").transform(late)
+    for on_mismatch in ("auto", "raise"):
+        with pytest.raises(ValueError, match="'x': empty in all 900 rows"):
+            fitted.set_params(on_mismatch=on_mismatch).transform(late)
 
 
 def make_columns():
