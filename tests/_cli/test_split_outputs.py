@@ -16,6 +16,7 @@ from support.commands import call, call_json
 
 import dask_dml as dml
 from dask_dml._tables.write_tables import write_tables
+from dask_dml.errors import StoreExistsError
 
 TABLE = pd.DataFrame({"id": range(40)})
 
@@ -108,6 +109,19 @@ def test_a_table_that_appears_during_the_split_is_kept(tmp_path, split, monkeypa
     monkeypatch.setattr(pq, "write_table", write_both)
     assert "changed during this call" in split(tmp_path, status=1).stderr
     assert theirs.read_text() == "mine"
+
+
+def test_of_two_splits_at_once_the_slower_changes_nothing(root):
+    write_larger_split(root)
+
+    def read_while_overtaken(_):
+        write_tables({f"{root}/train": dd.from_pandas(TABLE, npartitions=1)}, overwrite=True)
+        return TABLE + 1_000
+
+    slower = dd.from_map(read_while_overtaken, [0], meta=TABLE[:0])
+    with pytest.raises(StoreExistsError, match="changed during this call"):
+        write_tables({f"{root}/train": slower}, overwrite=True)
+    assert dml.read_frame(f"{root}/train").compute()["id"].tolist() == list(range(40))
 
 
 @pytest.mark.skipif(os.name != "posix", reason="needs file modes")
