@@ -83,9 +83,8 @@ def test_any_arrangement_gives_the_result_of_rows_that_were_stacked_by_hand(seed
     is_regression = seed % 4 == 0
     labels = cover.where(rng.random(cover.shape) < 0.8)
     labels = as_text(labels) if seed % 2 else labels
-    # The labels start further right, reach beyond the cube, and have lost precision.
-    shift = int(rng.integers(3))
-    labels = labels.assign_coords(x=labels.x + shift).roll(x=-shift)
+    # The labels start further right or reach beyond the cube, and have lost precision.
+    labels = labels.reindex(x=np.arange(int(rng.integers(-2, 3)), 9))
     given = labels.assign_coords(y=labels.y.astype(np.float32))
     estimators = [Ridge(), GaussianNB(), GaussianNB(), sklearn.linear_model.RidgeClassifier()]
     estimator = estimators[seed % 4]
@@ -376,7 +375,7 @@ BAD_FITS = {
     "DataArray as y, got ndarray": lambda X, y: (X, y.values),
     "Dataset as X, got ndarray": lambda X, y: (stack(X), y),
     "'name' in X has the dtype object": lambda X, y: (X.assign(name=as_text(y)), y),
-    "_FillValue=-1.*decoded": lambda X, y: (X.assign(red=X.red.assign_attrs(_FillValue=-1)), y),
+    "y has _FillValue=-.*decoded": lambda X, y: (X, as_text(y).assign_attrs(_FillValue="-")),
     "feature_dims=None.*'band'": lambda X, y: (X.to_dataarray("band"), None),
 }
 

@@ -6,10 +6,11 @@ module, which therefore imports xarray and pandas only where it needs them.
 
 from __future__ import annotations
 
+import itertools
 import math
 import operator
 from collections.abc import Callable, Hashable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -21,11 +22,13 @@ from numpy.typing import NDArray
 from dask_dml._numerics.matrix.operations import as_dense
 from dask_dml._partitions.collections.chunking import BLOCK_BYTES
 from dask_dml._partitions.collections.compute import compute, snapshot_function
-from dask_dml._partitions.collections.coordinates import is_data_array
+from dask_dml._partitions.collections.coordinates import format_label, is_data_array
 from dask_dml._partitions.collections.dask_arrays import join_chunks, map_row_blocks
-from dask_dml._partitions.values.cf_encoding import refuse_undecoded
+from dask_dml._partitions.values.cf_encoding import Decoder, refuse_undecoded
 from dask_dml._utils.objects import get_library
 from dask_dml.errors import DataError
+from dask_dml.wrappers import _bands as bands
+from dask_dml.wrappers._grids import Positions, locate
 
 if TYPE_CHECKING:
     import xarray as xr
@@ -34,8 +37,6 @@ if TYPE_CHECKING:
 ARRAY = "DataArray"
 # A chunk of the grid is split if its rows would be larger than this.
 _MAX_CHUNK_BYTES = 2 * BLOCK_BYTES
-# Floats are the same coordinate if they are this many cells apart, as after a cast to float32.
-_TOLERANCE_CELLS = 0.01
 
 
 @dataclass(frozen=True)
@@ -43,11 +44,14 @@ class Layout:
     """Which values of a cube make up a row: those of each variable in turn, in C order."""
 
     variables: dict[Hashable, dict[Hashable, int]]  # the sizes of each one's feature dimensions
-    grid: dict[str, Any]  # the coordinates of the features, from `Dataset.to_dict`
+    grid: dict[str, Any]  # the coordinates of the features, for `Dataset.from_dict`
     dtype: np.dtype[Any]
+    target_units: str | None = None
 
     @classmethod
-    def of(cls, X: xr.Dataset, feature_dims: Sequence[Hashable]) -> Layout:
+    def of(
+        cls, X: xr.Dataset, feature_dims: Sequence[Hashable], target_units: str | None
+    ) -> Layout:
         """Describe the variables that differ between samples."""
         # Equal Datasets must give the same model, but `open_zarr` may list variables in any order.
         variables = {
@@ -63,7 +67,12 @@ class Layout:
         grid = X.drop_dims(set(X.dims).difference(feature_dims)).coords.to_dataset()
         dtype = np.result_type(*(X[name].dtype for name in variables))
         float_type = np.dtype(np.float32 if dtype == np.float32 else np.float64)
-        return cls(variables, compute(grid)[0].to_dict(data="array"), float_type)
+        # `Dataset.to_dict` fails on pandas' dtypes, such as intervals.
+        coords = {
+            name: {"dims": each.dims, "attrs": dict(each.attrs), "data": each.values}
+            for name, each in compute(grid)[0].coords.items()
+        }
+        return cls(variables, {"coords": coords, "data_vars": {}}, float_type, target_units)
 
     @property
     def sizes(self) -> dict[Hashable, int]:
@@ -75,21 +84,56 @@ class Layout:
         """The number of features of each variable."""
         return [math.prod(own.values()) for own in self.variables.values()]
 
+    def name_features(self) -> list[str]:
+        """Return a name for each value of a row, such as "nir" or "nir, time=2020-01-01"."""
+        import xarray as xr
+
+        grid = xr.Dataset.from_dict(self.grid)
+        band_names = bands.name_variables(grid, list(self.variables))
+        names: list[str] = []
+        for name, own in self.variables.items():
+            parts = [] if name == ARRAY else [[band_names.get(name, str(name))]]
+            for dim, size in own.items():
+                labels = bands.list_band_names(grid, [name], dim) or grid.indexes.get(
+                    dim, range(size)
+                )
+                if size > 1 or not parts:
+                    parts.append([_name_coordinate(dim, label) for label in labels])
+            names += map(", ".join, itertools.product(*parts))
+        if len(set(names)) < len(names):
+            return [f"{name} ({position})" for position, name in enumerate(names)]
+        return [name or "value" for name in names]
+
+    def with_plain_coordinates(self) -> Layout:
+        """Turn the coordinates that cannot be saved, such as intervals, into text."""
+        coords = {}
+        for name, coordinate in self.grid["coords"].items():
+            values = np.asarray(coordinate["data"])
+            if values.size and get_library(values.flat[0]) in ("pandas", "cftime"):
+                values = np.vectorize(str, otypes=[object])(values)
+            coords[name] = coordinate | {"data": values}
+        return replace(self, grid=self.grid | {"coords": coords})
+
     def select(self, X: xr.Dataset) -> xr.Dataset:
         """Return these variables and feature coordinates of X, in this order."""
         import xarray as xr
 
+        grid = xr.Dataset.from_dict(self.grid)
+        given = bands.name_variables(X, list(X))
+        if given and (wanted := bands.name_variables(grid, list(self.variables))):
+            order = bands.locate_names(list(given.values()), list(wanted.values()))
+            sources = [list(given)[position] for position in order]
+            X = bands.rename_variables(X, dict(zip(wanted, sources, strict=True)))
         for name, own in self.variables.items():
             if name not in X or own.keys() != self.sizes.keys() & X[name].dims:
-                found = {other: array.dims for other, array in X.items()}
+                dims = {other: array.dims for other, array in X.items()}
                 raise DataError(
                     f"the model needs {name!r} with the feature dimensions {tuple(own)}, but X has "
-                    f"{found}: pass the same variables as to fit, for example with X.rename(...)"
+                    f"{dims}: pass the same variables as to fit, for example with X.rename(...)"
                 )
-        grid = xr.Dataset.from_dict(self.grid)
         X = X[list(self.variables)]
-        for dim, size in self.sizes.items():
-            positions = _locate(X, dim, grid.indexes.get(dim), size, "X")
+        for dim in self.sizes:
+            positions = self._locate_features(X, grid, dim)
             if positions is None:
                 continue
             if (positions < 0).any():
@@ -98,17 +142,45 @@ class Layout:
                     f"rename them, or pass X.drop_vars({dim!r}) to match features by position"
                 )
             X = X.isel({dim: positions})
+        for name in self.variables:
+            units = [bands.get_note(each, name, "units") for each in (X, grid)]
+            bands.check_units(*units, name_variable(name))
         return X
+
+    def _locate_features(self, X: xr.Dataset, grid: xr.Dataset, dim: Hashable) -> Positions | None:
+        """Like `locate`, but match numbered bands by name if both sides have names."""
+        given, wanted = (bands.list_band_names(each, self.variables, dim) for each in (X, grid))
+        numbers = [each[dim].values for each in (X, grid) if bands.is_numbered(each, dim)]
+        if not (given and wanted and numbers):
+            return locate(X, grid, dim, self.sizes[dim], "X")
+        positions = np.array(bands.locate_names(given, wanted))
+        are_renumbered = len(numbers) == 2 and (numbers[0][positions] != numbers[1]).any()
+        if are_renumbered and any((each[1:] < each[:-1]).any() for each in numbers):
+            raise DataError(
+                "the bands of X have other numbers than in the fit, and were reordered, so it is "
+                f"unclear which order long_name has: name them with X.assign_coords({dim}=[...]), "
+                f"using {wanted}"
+            )
+        return positions
 
     def unstack(self, rows: NDArray[Any], dims: tuple[str, ...]) -> xr.Dataset:
         """Give rows the shapes and coordinates of the features. ``dims`` names the leading axes."""
         import xarray as xr
 
         parts = np.split(rows, np.cumsum(self.widths[:-1], dtype=int), axis=-1)
-        maps = xr.Dataset.from_dict(self.grid)
+        maps = bands.drop_notes(xr.Dataset.from_dict(self.grid))
         for (name, own), part in zip(self.variables.items(), parts, strict=True):
             maps[name] = (*dims, *own), part.reshape((*rows.shape[:-1], *own.values()))
         return maps
+
+
+def _name_coordinate(dim: Hashable, label: object) -> str:
+    return str(label) if isinstance(label, str) else f"{dim}={format_label(label)}"
+
+
+def name_variable(name: Hashable) -> str:
+    """Return the code for a variable of X, for an error message."""
+    return "X" if name == ARRAY else f"X[{name!r}]"
 
 
 def as_dataset(X: Any) -> xr.Dataset:
@@ -121,69 +193,8 @@ def as_dataset(X: Any) -> xr.Dataset:
     dataset: xr.Dataset = X.to_dataset(name=ARRAY) if is_data_array(X) else X
     bounds = [coordinate.attrs.get("bounds") for coordinate in dataset.coords.values()]
     # A scalar is typically a projection.
-    return dataset.set_coords(
-        [name for name, array in dataset.items() if name in bounds or array.ndim == 0]
-    )
-
-
-def align(
-    X: xr.Dataset, layout: Layout, columns: Mapping[str, xr.DataArray]
-) -> tuple[xr.Dataset, dict[str, xr.Variable]]:
-    """Crop X to the samples that all ``columns``, such as y, have, and put these in its order."""
-    sample_dims = [dim for dim in X.dims if dim not in layout.sizes]
-    aligned: dict[str, xr.Variable] = {}
-    for argument, column in columns.items():
-        refuse_undecoded(column, argument)
-        for dim in column.dims:
-            if dim not in sample_dims:
-                raise DataError(
-                    f"{argument} has the dimension {dim!r}, but the samples of X have only "
-                    f"{tuple(sample_dims)}: rename it, or select one value with {argument}.sel(...)"
-                )
-            positions = _locate(column, dim, X.indexes.get(dim), X.sizes[dim], argument)
-            if positions is None:
-                continue
-            if (positions < 0).all():
-                raise DataError(
-                    f"X and {argument} have no coordinate in common along {dim!r}, where they "
-                    f"start at {X[dim].values[0]} and {column[dim].values[0]}: put {argument} on "
-                    f"the grid of X, for example with {argument}.reindex_like(X, method='nearest')"
-                )
-            shared = {dim: np.flatnonzero(positions >= 0)}
-            X = X.isel(shared)
-            aligned = {
-                name: other.isel(shared, missing_dims="ignore") for name, other in aligned.items()
-            }
-            column = column.isel({dim: positions[positions >= 0]})
-        aligned[argument] = column.variable
-    return X, aligned
-
-
-def _locate(
-    values: xr.Dataset | xr.DataArray, dim: Hashable, wanted: Any, size: int, argument: str
-) -> NDArray[np.intp] | None:
-    """Return the position of each ``wanted`` coordinate, or -1; or None if nothing needs to move.
-
-    If either side has no coordinates, the values are matched by position.
-    """
-    given = values.indexes.get(dim)
-    if given is None or wanted is None:
-        if values.sizes[dim] != size:
-            raise DataError(
-                f"{argument} has {values.sizes[dim]} values along {dim!r} instead of {size}: give "
-                "this dimension the same length or coordinates everywhere"
-            )
-        return None
-    if given.equals(wanted):
-        return None
-    if not given.is_unique:
-        raise DataError(f"{argument} repeats coordinates along {dim!r}: use drop_duplicates")
-    if given.dtype.kind != "f" or len(given) < 2:
-        return np.asarray(given.get_indexer(wanted))
-    ordered, order = given.sort_values(return_indexer=True)
-    tolerance = _TOLERANCE_CELLS * np.diff(ordered).min()
-    found = ordered.get_indexer(wanted, method="nearest", tolerance=tolerance)
-    return np.where(found < 0, -1, order[found])
+    grid_names = [name for name, array in dataset.items() if name in bounds or array.ndim == 0]
+    return bands.take_notes(dataset.set_coords(grid_names))
 
 
 class Cube:
@@ -195,13 +206,15 @@ class Cube:
         self.chunks = self._choose_chunks(sum(layout.widths) * layout.dtype.itemsize)
         arguments: list[object] = []
         for name, own in layout.variables.items():
-            refuse_undecoded(X[name], f"X[{name!r}]")
             if X[name].dtype.kind not in "biuf":
                 raise DataError(
                     f"{name!r} in X has the dtype {X[name].dtype}, but features must be numbers: "
                     "convert it, or leave it out with X.drop_vars(...)"
                 )
-            arguments += [self._to_dask(X[name].variable, *own), (*self.dims, *own)]
+            values = self._read(X[name].variable, name_variable(name))
+            if (scales := bands.get_note(X, name, "scales")) is not None:
+                values = values * scales + bands.get_note(X, name, "offsets")
+            arguments += [self._to_dask(values, *own), (*self.dims, *own)]
         self.features: da.Array = da.blockwise(
             _join_variables,
             (*self.dims, ARRAY),
@@ -225,10 +238,17 @@ class Cube:
             chunks = normalize_chunks("auto", shape, max_rows, np.uint8, previous_chunks=chunks)
         return dict(zip(self.dims, chunks, strict=True))
 
-    def _to_dask(self, variable: xr.Variable, *feature_dims: Hashable) -> da.Array:
-        """Return a variable in the cube's chunks. Dimensions that it lacks get the length 1."""
+    def _read(self, variable: xr.Variable, argument: str) -> xr.Variable:
+        """Return a variable lazily, in the cube's chunks, and decoded."""
+        if variable.dtype.kind not in "biuf":
+            refuse_undecoded(variable, argument)
         chunked = variable.chunk({dim: self.chunks.get(dim, -1) for dim in variable.dims})
-        array: da.Array = chunked.set_dims((*self.dims, *feature_dims)).data
+        decoder = Decoder.of(variable, argument)
+        return chunked if decoder is None else chunked.copy(data=decoder.apply(chunked.data))
+
+    def _to_dask(self, variable: xr.Variable, *feature_dims: Hashable) -> da.Array:
+        """Return the array of a lazy variable. Dimensions that it lacks get the length 1."""
+        array: da.Array = variable.set_dims((*self.dims, *feature_dims)).data
         return array
 
     def to_rows(self, columns: Mapping[str, xr.Variable]) -> list[da.Array]:
@@ -236,7 +256,7 @@ class Cube:
 
         One task gives a chunk of all of these. A chunk of the grid without labels is never read.
         """
-        arrays = list(map(self._to_dask, columns.values()))
+        arrays = [self._to_dask(self._read(column, name)) for name, column in columns.items()]
         samples = da.blockwise(
             _select_samples,
             self.dims,
@@ -293,7 +313,7 @@ class Cube:
             token="map-cube",
             meta=np.empty(0, dtype),
         )
-        coords = self.X.drop_dims(set(self.X.dims).difference(self.dims)).coords
+        coords = bands.drop_notes(self.X.drop_dims(set(self.X.dims).difference(self.dims))).coords
         # Zarr needs chunks of one size, which a slice of a cube does not have.
         result = xr.DataArray(mapped.rechunk(mapped.chunksize), coords, (*self.dims, *new_axes))
         for array in self.X.values():
@@ -301,6 +321,8 @@ class Cube:
                 result.attrs["grid_mapping"] = projection
         if is_text:  # Otherwise `to_zarr` would load the whole map to find its type.
             result.encoding = {"dtype": np.dtypes.StringDType(), "missing_value": ""}
+        else:  # rioxarray writes this as the nodata value of a GeoTIFF.
+            result.encoding = {"_FillValue": np.nan}
         return result
 
 

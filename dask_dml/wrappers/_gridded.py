@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import field
 from functools import partial
+from itertools import compress
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 import dask.array as da
 import numpy as np
 from numpy.typing import ArrayLike
-from sklearn.base import BaseEstimator, MetaEstimatorMixin, clone
+from sklearn.base import BaseEstimator, MetaEstimatorMixin, clone, is_classifier
 from sklearn.pipeline import Pipeline
 from sklearn.utils import Tags, get_tags
 from sklearn.utils.metaestimators import available_if
@@ -23,6 +24,7 @@ from dask_dml._inputs.interop import arguments_to_memory, takes_lazy_data
 from dask_dml._partitions.collections.compute import compute
 from dask_dml._partitions.collections.coordinates import is_data_array
 from dask_dml._partitions.collections.dask_arrays import with_known_chunks
+from dask_dml._partitions.values.cf_encoding import Decoder
 from dask_dml._runtime.supervision import open_scope
 from dask_dml._storage.models.persistence import SavedWhole, save
 from dask_dml._utils.call_site import warn_at_call_site
@@ -30,8 +32,10 @@ from dask_dml._utils.objects import without_keys
 from dask_dml._utils.param_validation import with_parameters
 from dask_dml._utils.pipelines import flatten_pipeline
 from dask_dml.errors import DataError, DataWarning
+from dask_dml.wrappers._bands import BAND, check_units
 from dask_dml.wrappers._blockwise import ParallelPostFit
-from dask_dml.wrappers._cubes import ARRAY, Cube, Layout, RowFilter, align, as_dataset
+from dask_dml.wrappers._cubes import ARRAY, Cube, Layout, RowFilter, as_dataset
+from dask_dml.wrappers._grids import align
 
 if TYPE_CHECKING:
     import xarray as xr
@@ -68,6 +72,10 @@ class Gridded(MetaEstimatorMixin, SavedWhole, BaseEstimator):
     in a field of sea temperatures. Samples without any value are left out too, and their results
     are NaN. So are samples with some missing or infinite values, unless the estimator takes NaN, as
     trees and pipelines with an imputer do.
+
+    Values are decoded by their attributes: those that equal ``_FillValue``, ``missing_value`` or
+    ``nodata``, or lie outside ``valid_range``, are missing, and scales and offsets are applied.
+    Numbered bands are matched by their ``long_name``, and other ``units`` are refused.
 
     Parameters
     ----------
@@ -112,25 +120,58 @@ class Gridded(MetaEstimatorMixin, SavedWhole, BaseEstimator):
         ----------
         X : xarray.DataArray or xarray.Dataset
         y : xarray.DataArray, optional
-            Matched with X by its coordinates, so it may be flipped or cover a part of the grid.
+            Matched with X by its coordinates, so it may be flipped. One of the two grids must
+            lie inside the other. The single "band" of a GeoTIFF is not a dimension of the samples.
             NaN, None and empty text mark the samples without a label.
         **params
             For the estimator's `fit`. DataArrays, such as ``sample_weight`` or the ``groups`` of a
             search, are matched like y. Weights go to the last step of a pipeline.
         """
         dataset = as_dataset(X)
-        columns = _collect_columns(y, params)
-        layout = Layout.of(dataset, self._choose_feature_dims(dataset, y))
-        dataset, aligned = align(dataset[list(layout.variables)], layout, columns)
+        columns = self._collect_columns(dataset, y, params)
+        feature_dims = self._choose_feature_dims(dataset, columns.get("y"))
+        layout = Layout.of(dataset, feature_dims, _get_units(y))
+        dataset, aligned = align(dataset[list(layout.variables)], layout.sizes, columns)
         self.estimator_, self._filter, self.n_samples_ = _fit(
             clone(self.estimator), dataset, layout, aligned, without_keys(params, columns)
         )
         self._layout = layout
         return self
 
+    @property
+    def _given_dims(self) -> Any:
+        return [self.feature_dims] if isinstance(self.feature_dims, str) else self.feature_dims
+
+    def _collect_columns(
+        self, X: xr.Dataset, y: object, params: Mapping[str, Any]
+    ) -> dict[str, xr.DataArray]:
+        """Return the arguments that have a value for each sample."""
+        given: dict[str, Any] = {"y": y, "sample_weight": params.get("sample_weight")}
+        for name, values in given.items():
+            if not (values is None or is_data_array(values)):
+                raise DataError(
+                    f"Gridded needs an xarray DataArray as {name}, got {type(values).__name__}: "
+                    "give it the dimensions of the samples"
+                )
+        sample_dims = set(X.dims).difference([BAND], self._given_dims or ())
+        columns = {}
+        for name, values in (given | dict(params)).items():
+            if is_data_array(values):
+                single_dims = {dim for dim, size in values.sizes.items() if size == 1}
+                columns[name] = values.squeeze(single_dims - sample_dims, drop=True)
+        return columns
+
     def _choose_feature_dims(self, X: xr.Dataset, y: xr.DataArray | None) -> Sequence[Hashable]:
-        given = [self.feature_dims] if isinstance(self.feature_dims, str) else self.feature_dims
+        given = self._given_dims
         if given is None and y is not None:
+            for dim in y.dims:
+                is_numbered_like_bands = y[dim].values.tolist() == [1] and y.ndim > 2
+                if is_numbered_like_bands and X.sizes.get(dim, 1) > 1:
+                    raise DataError(
+                        f"y has only the coordinate 1 along {dim!r}, so all others of X would be "
+                        f"left out: pass feature_dims={dim!r} if they are features, and otherwise "
+                        f"X.sel({dim}=[1])"
+                    )
             return sorted(set(X.dims).difference(y.dims), key=str)
         if given is None and ARRAY not in X:
             return []
@@ -148,9 +189,7 @@ class Gridded(MetaEstimatorMixin, SavedWhole, BaseEstimator):
 
     def score(self, X: Any, y: Any = None, sample_weight: Any = None) -> Any:
         """Return the estimator's score on the samples that have a label and that it can take."""
-        columns = _collect_columns(y, {"sample_weight": sample_weight})
-        X, aligned = align(self._select(X), self._layout, columns)
-        cube = Cube(X, self._layout)
+        cube, aligned = self._open_test_set(X, y, sample_weight)
         with open_scope(self), cache_data(*cube.to_rows(aligned)) as samples:
             rows, *values = _filter_samples(self._filter, samples, cube)
             arguments = dict(zip(aligned, values, strict=True))
@@ -203,6 +242,36 @@ class Gridded(MetaEstimatorMixin, SavedWhole, BaseEstimator):
         check_is_fitted(self)
         return self._layout.select(as_dataset(X))
 
+    def _open_test_set(
+        self, X: object, y: object, sample_weight: object
+    ) -> tuple[Cube, dict[str, xr.Variable]]:
+        dataset = self._select(X)
+        columns = self._collect_columns(dataset, y, {"sample_weight": sample_weight})
+        check_units(_get_units(y), self._layout.target_units, "y")
+        dataset, aligned = align(dataset, self._layout.sizes, columns)
+        return Cube(dataset, self._layout), aligned
+
+    def _to_rows(
+        self, X: object, y: object = None, sample_weight: object = None
+    ) -> tuple[da.Array, da.Array | None, da.Array | None]:
+        """Lazily return the rows, targets and weights that `score` gives to `estimator_`."""
+        cube, aligned = self._open_test_set(X, y, sample_weight)
+        rows, *values = self._filter.apply(*cube.to_rows(aligned))
+        columns = dict(zip(aligned, values, strict=True))
+        return rows, columns.get("y"), columns.get("sample_weight")
+
+    def _name_features(self) -> list[str]:
+        """Return a name for each column of those rows."""
+        return list(compress(self._layout.name_features(), self._filter.is_feature))
+
+    def _map_features(
+        self, function: Callable[[Any], Any], X: object, names: Sequence[str]
+    ) -> xr.DataArray:
+        """Lazily map a function of rows, whose columns ``names`` become the dimension "feature"."""
+        cube = Cube(self._select(X), self._layout)
+        result = cube.map(function, self._filter, np.empty((0, len(names))), "feature")
+        return result.assign_coords(feature=list(names))
+
     def _map(self, method: str, X: object, dim: str) -> xr.DataArray:
         cube = Cube(self._select(X), self._layout)
         model = ParallelPostFit(self.estimator_)
@@ -225,22 +294,18 @@ class Gridded(MetaEstimatorMixin, SavedWhole, BaseEstimator):
     def _state(self) -> dict[str, Any]:
         """Save one model, which stands for both the given and the fitted one."""
         model = getattr(self._model, "best_estimator_", self._model)
-        return vars(self) | {"estimator": None, "estimator_": model}
+        state = vars(self) | {"estimator": None, "estimator_": model}
+        if "_layout" in state:
+            state["_layout"] = self._layout.with_plain_coordinates()
+        return state
 
     def _restore(self, state: dict[str, Any]) -> None:
         super()._restore(state | {"estimator": state["estimator_"]})
 
 
-def _collect_columns(y: object, params: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the arguments that have a value for each sample."""
-    columns = {"y": y, "sample_weight": params.get("sample_weight")}
-    for name, values in columns.items():
-        if not (values is None or is_data_array(values)):
-            raise DataError(
-                f"Gridded needs an xarray DataArray as {name}, got {type(values).__name__}: "
-                "give it the dimensions of the samples"
-            )
-    return {name: value for name, value in (columns | dict(params)).items() if is_data_array(value)}
+def _get_units(y: object) -> str | None:
+    units = getattr(y, "attrs", {}).get("units")
+    return units if isinstance(units, str) else None
 
 
 @near_workers
@@ -266,12 +331,23 @@ def _fit(
             )
         options = {**params, **dict(zip(columns, values, strict=True))}
         y = options.pop("y", None)
+        if y is not None and is_classifier(estimator):
+            _check_classes_are_left(y, Decoder.of(columns["y"], "y"))
         if "sample_weight" in options:
             options[_name_weights(estimator)] = options.pop("sample_weight")
         if not takes_lazy_data(estimator):
             rows, y, options = arguments_to_memory(estimator, rows, y, options)
         estimator.fit(rows, y, **options)
     return estimator, keep, n_samples
+
+
+def _check_classes_are_left(y: da.Array, decoder: Decoder | None) -> None:
+    """Refuse a mask of two classes, one of which its attributes declare to be a gap."""
+    if decoder is not None and decoder.marks and np.equal(*compute(y.min(), y.max())):
+        raise DataError(
+            f"y has a single class, since its nodata or _FillValue says that {decoder.marks[0]} "
+            "is missing: if that is a class, pass y.drop_attrs()"
+        )
 
 
 def _filter_samples(keep: RowFilter, samples: Sequence[da.Array], cube: Cube) -> list[da.Array]:
