@@ -171,7 +171,8 @@ def describe_metrics(
 ) -> dict[str, Any]:
     """Return the report's section on metrics, under the keys that `report.html` reads.
 
-    "common" is not shown: it lists the one-hot features that may be named.
+    "common" and "support" are not shown. They list the one-hot features that may be named, and the
+    weights of two classes.
     """
     metrics, baseline_description = _compare_with_baseline(totals, constant, outputs)
     ordered = _put_main_metric_first(metrics, totals, outputs)
@@ -205,6 +206,7 @@ def describe_metrics(
             for column, sums in overview.get("groups", {}).items()
             for category in sums.index[sums["rows"] >= MIN_NAMED_ROWS]
         ],
+        "support": totals["by_class"][1] if outputs.pos_label is not None else None,
         "uncompared": overview["uncompared"],
         "loss": loss_name,
         "is_worse": is_worse,

@@ -108,6 +108,14 @@ class FittedSteps:
         first_step = list_first_steps(transformers[0] if transformers else predictor)[0]
         self._fitted_columns = getattr(first_step, "feature_names_in_", None)
         self._raw_columns = get_raw_columns(first_step)
+        n_columns = getattr(first_step, "n_features_in_", 0)
+        fitted_names = [] if self._fitted_columns is None else list(self._fitted_columns)
+        has_names = self._raw_columns is not None or fitted_names not in (
+            [],
+            default_names(n_columns),
+        )
+        # Whether the model was fitted on a matrix, whose columns it calls "x0" and so on.
+        self.has_default_names = n_columns > 0 and not has_names
         # If the first step is a `TableVectorizer`, its encoders know how to parse each text column.
         table_encoder = getattr(first_step, "_encoder", None)
         self._encoders = getattr(table_encoder, "columns", {})
@@ -221,6 +229,7 @@ def run_test_pass(
     sample_weight: object = None,
     target_name: str | None = None,
     pos_label: Label | None = None,
+    names: list[Any] | None = None,
 ) -> EvaluationData:
     """Apply a model to the test set in a single pass; see `dask_dml.write_report`."""
     opened = open_test_set(model, X, y, sample_weight)
@@ -228,7 +237,7 @@ def run_test_pass(
     if y is None and opened.origin is None:
         raise DataError("write_report needs the target of X: pass y as well, or omit X")
     steps = FittedSteps(model, pos_label)
-    names = get_column_names(opened)
+    names = names or get_column_names(opened)
     plan = Plan()
     test_part = partial(_test_part, steps=steps, names=names, target_name=target_name)
     outcomes: list[Any]
@@ -418,11 +427,10 @@ def name_block(X: object, names: Sequence[Any]) -> object:
 
 
 def sample_test_set(
-    model: BaseEstimator, rows: Rows, max_rows: int
+    model: BaseEstimator, rows: Rows, names: list[Any], max_rows: int
 ) -> tuple[EvaluationSample, Array | None]:
     """Read a test set once; return a sample in the order of its rows, and the sample's weights."""
     y, weight = rows.target_and_weight(model)
-    names = get_column_names(rows)
     draw = partial(_sample_part, names=names, max_rows=max_rows)
     plan, parts = _map_parts(draw, rows, y, weight)
     drawn = plan.compute(plan.sum(parts))

@@ -23,10 +23,11 @@ from dask_dml._inputs.rows import Rows
 from dask_dml._monitoring.stages import report_stage, with_progress
 from dask_dml._numerics.matrix.operations import as_csr, as_dense
 from dask_dml._partitions.collections.compute import compute
+from dask_dml._partitions.values.names import default_names
 from dask_dml._runtime.supervision import supervised
 from dask_dml._utils.objects import shorten_reprs
 from dask_dml._utils.typing import Array
-from dask_dml.errors import IncompatibleError
+from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.inspection._evaluation_pass import (
     FittedSteps,
     get_column_names,
@@ -36,7 +37,7 @@ from dask_dml.inspection._evaluation_pass import (
 from dask_dml.inspection._feature_sources import trace_features
 from dask_dml.metrics._evaluate import open_test_set
 from dask_dml.metrics._labels import Label
-from dask_dml.metrics._nested_models import copy_for_blocks
+from dask_dml.metrics._nested_models import copy_for_blocks, get_gridded, unwrap_cubes
 
 BASE_VALUE = "base_value"
 _LINEAR_MODULES = (
@@ -74,10 +75,13 @@ def shap_values(
     DataFrame of shape (n_rows, n_columns + 1), float64
         The model's raw columns and "base_value". Each row adds up to the raw prediction: log-odds
         for logistic regression and boosting, a fraction of the votes for a forest of classifiers,
-        and a logarithm for a log link. It is a Dask DataFrame if X is lazy.
+        and a logarithm for a log link. It is a Dask DataFrame if X is lazy. For a `Gridded` model,
+        it is a lazy map, which has these names along the dimension "feature".
 
     Raises
     ------
+    DataError
+        If a linear model is to explain a single row without a `background`.
     IncompatibleError
         If the last step is of another kind, a transformer such as `PCA` mixes the columns or cannot
         name its features, or the rows must stay with parties.
@@ -104,8 +108,11 @@ def shap_values(
     """
     steps = FittedSteps(model)
     check_is_fitted(steps.last)
+    gridded = get_gridded(model)
     rows = _open(model, X)
     raw_names = get_column_names(rows) if rows.dataset is None else rows.dataset._raw_columns.names
+    if gridded is not None:
+        raw_names = gridded._name_features()
     explainer = Explainer.of(steps, steps.select_columns(raw_names), target_class)
     if background is not None and not explainer.is_linear:
         raise IncompatibleError(
@@ -113,17 +120,33 @@ def shap_values(
             "training set: leave it out"
         )
     values = explainer.explain_rows(rows)
-    if not explainer.is_linear:
-        return values
-    reference = values if background is None else explainer.explain_rows(_open(model, background))
-    (means,) = compute(reference.mean())
-    shift = -means.to_numpy()
-    shift[-1] = means.iloc[:-1].sum()
-    return table_of(values).map_partitions(partial(np.add, shift))
+    shift = np.zeros(len(explainer.columns) + 1)
+    if explainer.is_linear:
+        reference = values
+        if background is not None:
+            reference = explainer.explain_rows(_open(model, background))
+        means, n_rows = compute(reference.mean(), reference[BASE_VALUE].size)
+        if background is None and n_rows == 1:
+            raise DataError(
+                "a linear model compares each row with the mean of X, so the values of a single "
+                "row would all be 0: pass the training set as background"
+            )
+        shift = np.append(-means.iloc[:-1], means.iloc[:-1].sum())
+    if gridded is not None:
+        explain = partial(_explain_and_shift, explainer, shift)
+        return gridded._map_features(explain, X, [*raw_names, BASE_VALUE]).rename("shap_values")
+    return (
+        table_of(values).map_partitions(partial(np.add, shift)) if explainer.is_linear else values
+    )
+
+
+def _explain_and_shift(explainer: Explainer, shift: Array, X: object) -> Array:
+    return explainer.explain(X) + shift
 
 
 def _open(model: BaseEstimator, X: object) -> Rows:
-    rows = open_test_set(model, X, y=None, sample_weight=None)
+    test = unwrap_cubes(model, X, y=None, sample_weight=None)
+    rows = open_test_set(test.model, test.X, y=None, sample_weight=None)
     rows.require_poolable("shap_values")
     return rows
 
@@ -164,10 +187,11 @@ class Explainer:
                 f"target_class must be one of the model's classes, {shorten_reprs(labels) or None}"
                 f", found {target_class!r}"
             )
+        names = default_names(len(columns)) if steps.has_default_names else map(str, columns)
         return cls(
             steps=steps,
             columns=columns,
-            shares=trace_features([*steps.transformers, last], list(map(str, columns))),
+            shares=trace_features([*steps.transformers, last], list(names)),
             output=labels.index(target_class) if len(labels) > 2 else 0,
             is_reversed=len(labels) == 2 and target_class == labels[0],
         )
@@ -241,7 +265,8 @@ def permutation_importance(
     model : estimator or pipeline
         A fitted classifier or regressor.
     X : DataFrame of pandas, polars or Dask, array, Dataset, path or URL
-        The test set. It is read once, and the shuffles run in this process.
+        The test set. It is read once, and the shuffles run in this process. For a `Gridded` model,
+        X, y and the weights are cubes, and each feature, such as a band, is a column.
     y : array-like of shape (n,) or str, optional
         The target, or the name of its column in X. Omit it for a dataset.
     scoring : str, callable, list or dict, optional
@@ -282,10 +307,11 @@ def permutation_importance(
     for name, count in {"n_repeats": n_repeats, "max_samples": max_samples}.items():
         if not isinstance(count, int | np.integer) or count < 1:
             raise ValueError(f"{name} must be a whole number of at least 1, found {count!r}")
+    model, X, y, sample_weight, names = unwrap_cubes(model, X, y, sample_weight)
     scorer = check_scoring(model, scoring)
     rows = open_test_set(model, X, y, sample_weight)
     rows.require_poolable("permutation_importance")
-    sample, weight = sample_test_set(model, rows, max_samples)
+    sample, weight = sample_test_set(model, rows, names or get_column_names(rows), max_samples)
     table = sample.table
     local_model = copy_for_blocks(model)
     options = {} if weight is None else {"sample_weight": weight}

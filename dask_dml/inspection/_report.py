@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import os
+import re
 import time
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import compress, islice
 from typing import Any
 
@@ -32,7 +33,7 @@ from dask_dml.inspection._importance import compute_feature_importance
 from dask_dml.inspection._named_values import FeatureScreen, mark_common_features
 from dask_dml.inspection._party_report import analyze_at_parties
 from dask_dml.metrics._labels import Label
-from dask_dml.metrics._nested_models import iter_layers, split_model
+from dask_dml.metrics._nested_models import get_gridded, iter_layers, split_model
 from dask_dml.metrics._outputs import Outputs
 
 # The attributes in which a fitted model may store a weight for each feature. Each maps to the title
@@ -42,6 +43,7 @@ _ATTRIBUTES = {
     "feature_importances_": ("Most important features", "importance"),
 }
 _MAX_FEATURES = 100
+_DEFAULT_NAME = re.compile(r"(?<![^\W_])x(\d+)")  # as in "x0 x1" or "scaler__x2"
 
 
 def write_report(
@@ -76,7 +78,8 @@ def write_report(
         The path or URL of the file to write. An existing file is overwritten.
     X : array-like, DataFrame of pandas, polars or Dask, Dataset, path or URL, optional
         The test set; for a pipeline, pass the raw data. Files must be CSV or Parquet. Without X,
-        the report shows only the coefficients and the details of the fit.
+        the report shows only the coefficients and the details of the fit. For a `Gridded` model, X,
+        y and the weights are cubes, as for its ``score``.
     y : array-like of shape (n,) or str, optional
         The target, or the name of its column in X. Omit it for a dataset. Rows with a missing
         target, or with a class not seen during training, are excluded, and the report counts them.
@@ -86,7 +89,8 @@ def write_report(
     pos_label : str, int, float or bool, optional
         The positive class of a binary classifier, to which precision and recall refer. By default,
         it is the ``pos_label`` of the model's decision threshold, if it has one, and otherwise the
-        greater label, such as 1 or True. The report names it.
+        one that the labels imply, such as 1 or "yes". If they imply none, it is the rarer class of
+        the test set, which may take a second pass. The report names it.
 
     Raises
     ------
@@ -124,6 +128,15 @@ def write_report(
     last = split_model(model).predictor
     check_is_fitted(last)
     steps = FittedSteps(model, pos_label)
+    target_name = y if isinstance(y, str) else getattr(y, "name", None)
+    chosen = getattr(model, "best_params_", {})
+    names = None
+    if (gridded := get_gridded(model)) is not None:
+        model = gridded.estimator_
+        chosen = getattr(model, "best_params_", chosen)
+        names = gridded._name_features()
+        if X is not None:
+            X, y, sample_weight = gridded._to_rows(X, y, sample_weight)
     history = getattr(last, "_history", None)
     board = Board()
     n_fitted = None
@@ -134,25 +147,32 @@ def write_report(
     report: dict[str, Any] = {
         "model": model_name,
         "fitted": {"rows": n_fitted, "columns": getattr(model, "n_features_in_", None)},
-        "chosen": {key: str(value) for key, value in getattr(model, "best_params_", {}).items()},
-        **_describe_predictions(steps.outputs),
+        "chosen": {key: str(value) for key, value in chosen.items()},
         "has_class_weights": steps.outputs.has_class_weights,
         "fewest": MIN_NAMED_ROWS,
         "version": __version__,
     }
     common = []
     if X is not None:
-        target_name = y if isinstance(y, str) else getattr(y, "name", None)
         if y is None and (dataset := container_of(X).dataset) is not None:
             target_name = dataset.target
-        subject = _Subject(model, str(target_name) if target_name else None, n_fitted, pos_label)
+        target = str(target_name) if target_name else None
+        subject = _Subject(model, target, n_fitted, steps.outputs.pos_label, names)
         report["results"] = _test_model(subject, X, y, sample_weight)
+        support = report["results"].pop("support")
+        if steps.outputs.is_positive_open and support[0] < support[1]:
+            steps.outputs = replace(steps.outputs, positive_index=0)
+            subject = replace(subject, pos_label=steps.outputs.pos_label)
+            with filtering_warnings("ignore"):  # The first pass has given them.
+                report["results"] = _test_model(subject, X, y, sample_weight)
+            del report["results"]["support"]
         common = report["results"].pop("common")
         if target_name and not title:
             title = f"Predictions of {target_name}"
     elif y is not None:
         raise DataError("write_report got y without X: pass the test set as X too")
-    report["features"] = _select_top_features(steps, FeatureScreen.of(model, common))
+    report |= _describe_predictions(steps.outputs)
+    report["features"] = _select_top_features(steps, FeatureScreen.of(model, common), names)
     report["title"] = title or f"Report on {model_name}"
     data = plain_json({"now_s": time.time(), "fits": board.fits(None), "report": report})
     with committing as temporary:
@@ -170,7 +190,7 @@ def _describe_predictions(outputs: Outputs) -> dict[str, Any]:
         "positive": {
             "name": names[outputs.positive_index],
             "other": names[1 - outputs.positive_index],
-            "is_guessed": outputs.is_positive_guessed,
+            "is_open": outputs.is_positive_open,
         }
     }
     if (threshold := outputs.threshold) is not None:
@@ -190,6 +210,7 @@ class _Subject:
     target: str | None  # the name of the target, if it has one
     n_fitted: int | None  # the number of training samples, if known
     pos_label: Label | None
+    names: list[str] | None  # for the columns of X, if they come from a cube
 
 
 @near_workers
@@ -207,7 +228,13 @@ def _analyze_test_set(
     if get_parties(X) is not None and (rows := open_rows(X, y, sample_weight)).has_party_rows:
         return analyze_at_parties(subject.model, rows, subject.target or "y", subject.pos_label)
     results, sample = run_test_pass(
-        subject.model, X, y, sample_weight, target_name=subject.target, pos_label=subject.pos_label
+        subject.model,
+        X,
+        y,
+        sample_weight,
+        target_name=subject.target,
+        pos_label=subject.pos_label,
+        names=subject.names,
     )
     if sample is None:
         return results
@@ -246,10 +273,13 @@ def _get_feature_names(steps: FittedSteps) -> Any:
     return names
 
 
-def _select_top_features(steps: FittedSteps, screen: FeatureScreen) -> dict[str, Any] | None:
+def _select_top_features(
+    steps: FittedSteps, screen: FeatureScreen, input_names: list[str] | None
+) -> dict[str, Any] | None:
     """Return the largest coefficients or importances, with the names of their features.
 
     Returns None if the model has neither. Features that name a rare value are left out.
+    ``input_names`` replace the default names of a cube's columns.
     """
     model = steps.last
     attribute = next((name for name in _ATTRIBUTES if hasattr(model, name)), None)
@@ -271,6 +301,8 @@ def _select_top_features(steps: FittedSteps, screen: FeatureScreen) -> dict[str,
             row, column = divmod(position, len(names))
             name = str(names[column])
             if screen.allows(name):
+                if input_names is not None:
+                    name = _DEFAULT_NAME.sub(lambda match: input_names[int(match[1])], name)
                 label = name if len(weights) == 1 else f"{labels[row]}: {name}"
                 yield label, float(weights[row, column])
 

@@ -14,21 +14,22 @@ from dask_dml._inputs.raw_input import match_dataset
 from dask_dml._inputs.rows import Rows, open_rows, open_with_target
 from dask_dml._monitoring.stages import with_progress
 from dask_dml._partitions.collections.conversion import compute_known_columns
+from dask_dml._partitions.collections.coordinates import check_same_rows
 from dask_dml._runtime.runtime import default_runtime, get_runtime
-from dask_dml._runtime.supervision import supervised
+from dask_dml._runtime.supervision import open_scope
 from dask_dml._tables.readers.read_frame import are_table_files, open_for_model
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.pipelines import iter_steps, list_first_steps
 from dask_dml.errors import DataError, DataWarning, IncompatibleError
 from dask_dml.metrics._at_parties import open_party_scores
 from dask_dml.metrics._blockwise import adapt_to_input
-from dask_dml.metrics._labels import Label, warn_of_guess
+from dask_dml.metrics._labels import Label
+from dask_dml.metrics._nested_models import unwrap_cubes
 from dask_dml.metrics._outputs import Outputs, describe_outputs
 from dask_dml.metrics._plan import ScoredSamples, can_reduce, open_columns, reduce_columns
 from dask_dml.metrics._summary import compute_metrics, finish_metrics, sum_metrics
 
 
-@supervised
 @with_progress("predicting the test set")
 def evaluate(
     model: BaseEstimator,
@@ -48,14 +49,14 @@ def evaluate(
         A fitted classifier or regressor. If it cannot take lazy data, like scikit-learn's
         ``CalibratedClassifierCV``, it is applied block by block.
     X : array-like, dask array, dask DataFrame, Dataset, path or URL
-        The test set.
+        The test set. For a `Gridded` model, X, y and the weights are cubes, as for its ``score``.
     y : array-like of shape (n,) or str, optional
         The target, or the name of its column in X. Omit it for a dataset, which has its own target.
     sample_weight : array-like of shape (n,), optional
     pos_label : str, int, float or bool, optional
         The positive class of a binary classifier, to which precision and recall refer. By default,
         it is the ``pos_label`` of the model's decision threshold, if it has one, and otherwise the
-        greater label, such as 1 or True.
+        one that the labels imply: 1 beside 0, True, "yes", or "fraud" beside "not fraud".
 
     Returns
     -------
@@ -67,7 +68,9 @@ def evaluate(
 
         For a classifier, these are ``log_loss``, ``brier``, ``accuracy``, ``balanced_accuracy``,
         ``precision``, ``recall`` and ``f1``, plus ``roc_auc`` and ``average_precision`` for binary
-        classification. ``log_loss`` and ``brier`` need a model with `predict_proba`.
+        classification. ``log_loss`` and ``brier`` need a model with `predict_proba`. If nothing
+        says which of two classes is positive, as for "fraud" and "ok", or 1 and 2, each has its own
+        precision, recall and F1, such as ``recall_fraud``, and there is no ``average_precision``.
 
         For a regressor, they are ``r2``, ``rmse``, ``mae``, ``mape``, ``poisson_deviance`` and
         ``gamma_deviance``.
@@ -83,11 +86,6 @@ def evaluate(
     ValueError
         If `pos_label` is not one of the two classes of a binary classifier.
 
-    Warns
-    -----
-    DataWarning
-        If there are two text labels, and neither `pos_label` nor the model says which is positive.
-
     Examples
     --------
     >>> from dask_dml.linear_model import LogisticRegression
@@ -96,11 +94,16 @@ def evaluate(
     >>> evaluate(LogisticRegression().fit(X, y), X, y)["accuracy"]
     1.0
     """
-    outputs = describe_outputs(model, pos_label)
-    rows = open_test_set(model, X, y, sample_weight)
-    metrics = _compute_all_metrics(model, rows, outputs)
-    if outputs.is_positive_guessed:
-        warn_of_guess(model.classes_)
+    return evaluate_outputs(model, X, y, sample_weight, outputs=describe_outputs(model, pos_label))
+
+
+def evaluate_outputs(
+    model: BaseEstimator, X: object, y: object, sample_weight: object = None, *, outputs: Outputs
+) -> dict[str, float]:
+    """Like `evaluate`, given what the model's outputs mean."""
+    with open_scope(model):
+        model, X, y, sample_weight, _ = unwrap_cubes(model, X, y, sample_weight)
+        metrics = _compute_all_metrics(model, open_test_set(model, X, y, sample_weight), outputs)
     return {name: value for name, value in metrics.items() if not np.isnan(value)}
 
 
@@ -133,6 +136,7 @@ def _score_samples(model: BaseEstimator, X: object, y: NDArray[Any]) -> ScoredSa
 def open_test_set(model: BaseEstimator, X: object, y: object, sample_weight: object) -> Rows:
     """Open the data arguments of `evaluate`. Files are parsed like the model's training data."""
     first_step = list_first_steps(model)[0]
+    check_same_rows(X, y, sample_weight)
     check_coordinates(model, X)
     check_coordinates(first_step, X)
     if are_table_files(X):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -9,14 +10,16 @@ import pandas as pd
 from numpy.typing import NDArray
 
 from dask_dml._partitions.blocks.parties.access import are_amounts
-from dask_dml._utils.call_site import warn_at_call_site
+from dask_dml._partitions.values.dtypes import category_name
 from dask_dml._utils.objects import shorten_reprs
-from dask_dml.errors import DataError, DataWarning
+from dask_dml.errors import DataError
 
 Label: TypeAlias = str | int | float | bool
 
 # The error about unknown classes names at most this many of them.
 _MAX_NAMED = 5
+_YES = frozenset({"1", "+1", "+", "y", "yes", "t", "true", "pos", "positive"})
+_NO = frozenset({"0", "-1", "-", "n", "no", "f", "false", "neg", "negative"})
 
 
 def check_pos_label(classes: NDArray[Any] | None, pos_label: Label | None) -> None:
@@ -42,21 +45,31 @@ def get_positive_index(classes: NDArray[Any], pos_label: Label | None) -> int:
     return 1 if pos_label is None else int(classes.tolist().index(pos_label))
 
 
-def is_guess(classes: NDArray[Any] | None, pos_label: Label | None) -> bool:
-    """Whether there are two text labels, and nothing says which of them is the positive class."""
-    if pos_label is not None or classes is None or len(classes) != 2:
-        return False
-    return isinstance(classes[1], str | bytes)
+def infer_pos_label(classes: NDArray[Any] | None) -> Label | None:
+    """Return the class that two labels themselves mark as positive, or None if they do not.
+
+    That is 1 beside 0, "yes" beside "no", and "fraud" beside "not fraud".
+    """
+    if classes is None or len(classes) != 2:
+        return None
+    labels: list[Label] = classes.tolist()
+    for label, other in (labels, labels[::-1]):
+        if _is_negation(other, label):
+            return label
+    return None
 
 
-def warn_of_guess(classes: NDArray[Any]) -> None:
-    """Warn that the second of two classes is taken as positive, as no ``pos_label`` was given."""
-    first, last = classes.tolist()
-    warn_at_call_site(
-        f"{last!r} is taken as the positive class, only because it sorts after {first!r}: pass "
-        f"pos_label={first!r} or pos_label={last!r} to say which class you want to detect",
-        DataWarning,
-    )
+def _is_negation(other: Label, label: Label) -> bool:
+    if isinstance(label, int | float) and isinstance(other, int | float):
+        return other <= 0 < label
+    text, other_text = (name_class(each).strip().lower() for each in (label, other))
+    is_prefixed = re.fullmatch(rf"no[tn]?[ _-]?{re.escape(text)}", other_text) is not None
+    return is_prefixed or (text in _YES and other_text in _NO)
+
+
+def name_class(label: object) -> str:
+    """Return a class as text, for the name of a metric."""
+    return label.decode(errors="replace") if isinstance(label, bytes) else category_name(label)
 
 
 def is_known_class(classes: NDArray[Any], y: NDArray[Any]) -> NDArray[np.bool_]:

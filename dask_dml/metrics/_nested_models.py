@@ -9,15 +9,18 @@ from typing import Any, NamedTuple
 from sklearn.base import BaseEstimator
 from sklearn.frozen import FrozenEstimator
 from sklearn.model_selection import FixedThresholdClassifier, TunedThresholdClassifierCV
+from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._inputs.containers import container_of
 from dask_dml._inputs.raw_input import get_raw_columns, read_like_training
 from dask_dml._runtime.runtime import Runtime
+from dask_dml._utils.lazy_import import get_imported_class
 from dask_dml._utils.pipelines import (
     flatten_pipeline,
     get_wrapped,
     is_parallel_post_fit,
     list_first_steps,
+    searches_cubes,
 )
 
 _THRESHOLD_CLASSIFIERS = (FixedThresholdClassifier, TunedThresholdClassifierCV)
@@ -44,11 +47,24 @@ class SplitModel(NamedTuple):
     threshold_classifier: BaseEstimator | None
 
 
+def get_gridded(model: BaseEstimator) -> Any:
+    """Return the fitted `Gridded` that a model is, or that a search has chosen; or else None."""
+    if searches_cubes(model):
+        check_is_fitted(model, "best_estimator_")
+        model = model.best_estimator_
+    if not isinstance(model, get_imported_class("dask_dml.wrappers._gridded", "Gridded")):
+        return None
+    check_is_fitted(model)
+    return model
+
+
 def split_model(model: BaseEstimator) -> SplitModel:
     """Unwrap pipelines, searches and other wrappers, down to the estimator that gives the scores.
 
     Calibration and a transformed target change the scores, so these are not unwrapped.
     """
+    if (gridded := get_gridded(model)) is not None:
+        model = gridded.estimator_
     *transformers, last = flatten_pipeline(model) or [model]
     is_thresholded = isinstance(last, _THRESHOLD_CLASSIFIERS)
     if is_thresholded or is_parallel_post_fit(last) or isinstance(last, FrozenEstimator):
@@ -63,6 +79,26 @@ def split_model(model: BaseEstimator) -> SplitModel:
         predictor=inner.predictor,
         threshold_classifier=last if is_thresholded else inner.threshold_classifier,
     )
+
+
+class EvaluationInput(NamedTuple):
+    """A model, and a test set that it takes as rows."""
+
+    model: BaseEstimator
+    X: Any
+    y: Any
+    sample_weight: Any
+    names: list[str] | None = None  # for the columns of X, if they come from a cube
+
+
+def unwrap_cubes(
+    model: BaseEstimator, X: object, y: object, sample_weight: object
+) -> EvaluationInput:
+    """Replace a `Gridded` with its estimator, and cubes with their samples."""
+    if (gridded := get_gridded(model)) is None:
+        return EvaluationInput(model, X, y, sample_weight)
+    rows = gridded._to_rows(X, y, sample_weight)
+    return EvaluationInput(gridded.estimator_, *rows, gridded._name_features())
 
 
 def iter_layers(model: BaseEstimator) -> Iterator[SplitModel]:

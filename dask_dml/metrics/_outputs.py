@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
@@ -16,7 +16,7 @@ from dask_dml._compat.sklearn import get_tuned_pos_label
 from dask_dml._compat.stdlib import filtering_warnings
 from dask_dml._utils.pipelines import is_wrapper
 from dask_dml._utils.typing import Array
-from dask_dml.metrics._labels import Label, check_pos_label, get_positive_index, is_guess
+from dask_dml.metrics._labels import Label, check_pos_label, get_positive_index, infer_pos_label
 from dask_dml.metrics._nested_models import iter_layers, split_model
 
 # These names are those of this package, scikit-learn, LightGBM and XGBoost.
@@ -49,7 +49,7 @@ class Outputs:
     classes: NDArray[Any] | None = None
     has_probabilities: bool = False
     positive_index: int = 1
-    is_positive_guessed: bool = False
+    is_positive_open: bool = False  # whether nothing says which of two classes is the positive one
     has_class_weights: bool = False  # If so, the probabilities are not meant to be frequencies.
     threshold: Threshold | None = None  # None if the class with the highest score is predicted
     quantile: float | None = None  # None if a regressor predicts the mean
@@ -64,6 +64,15 @@ class Outputs:
             return None
         label: Label = self.classes.tolist()[self.positive_index]
         return label
+
+    def with_positive(self, pos_label: Label | None) -> Outputs:
+        """Choose the positive class. Without ``pos_label``, the labels may say which it is."""
+        check_pos_label(self.classes, pos_label)
+        if self.classes is None or len(self.classes) != 2:
+            return self
+        label = infer_pos_label(self.classes) if pos_label is None else pos_label
+        index = get_positive_index(self.classes, label)
+        return replace(self, positive_index=index, is_positive_open=label is None)
 
     def orient(self, scores: Array) -> Array:
         """Convert binary scores, which refer to the last class, to scores of the positive class."""
@@ -130,11 +139,9 @@ def describe_outputs(model: BaseEstimator, pos_label: Label | None = None) -> Ou
     return Outputs(
         classes=classes,
         has_probabilities=hasattr(predictor, "predict_proba"),
-        positive_index=get_positive_index(classes, pos_label),
-        is_positive_guessed=is_guess(classes, pos_label),
         has_class_weights=getattr(predictor, "class_weight", None) is not None,
         threshold=threshold,
-    )
+    ).with_positive(pos_label)
 
 
 def get_threshold_and_label(classifier: BaseEstimator) -> tuple[float | None, Label | None]:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pandas as pd
 from numpy.typing import NDArray
+from scipy.stats import mannwhitneyu
 from sklearn.base import BaseEstimator
 from sklearn.calibration import calibration_curve
 from sklearn.metrics import confusion_matrix, roc_auc_score, roc_curve
@@ -16,7 +17,7 @@ from dask_dml._compat.stdlib import ordering_catchers
 from dask_dml._html.formats import format_count
 from dask_dml._partitions.collections.conversion import compute_known_columns
 from dask_dml._utils.pipelines import iter_steps
-from dask_dml.metrics._labels import Label, get_positive_index, is_guess, warn_of_guess
+from dask_dml.metrics._labels import Label, get_positive_index, infer_pos_label, name_class
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -26,6 +27,8 @@ FAULT = "#c1440e"
 JOINED = "#3a7d44"
 MUTED = "#6b7280"
 
+# Scores belong to the other class if they would favor it this rarely by chance.
+_MAX_CHANCE = 0.001
 _HIGHER_IS_BETTER = {
     "accuracy", "average_precision", "balanced_accuracy", "f1", "precision", "r2", "recall",
     "roc_auc",
@@ -152,7 +155,8 @@ def plot_roc(
     ax : matplotlib Axes, optional
         Axes to draw on. By default, a new figure is created.
     pos_label : str, int, float or bool, optional
-        The positive class. By default it is the greater label, with a warning if that is text.
+        The class that the scores refer to. By default it is the greater label, as for
+        `decision_function` and the last column of `predict_proba`. The title names it.
 
     Returns
     -------
@@ -175,11 +179,11 @@ def plot_roc(
     classes = np.unique(y)
     if len(classes) != 2:
         raise ValueError(f"y_true must have two classes, found {len(classes)}: {classes[:10]}")
-    is_positive = _is_positive(y, pos_label)
+    is_positive, suffix = _mark_positive(y, score, pos_label)
     ax = _plot_unit_square(
         ax,
         "chance, AUC 0.5",
-        title="ROC curve",
+        title=f"ROC curve{suffix}",
         xlabel="false positive rate",
         ylabel="true positive rate",
     )
@@ -205,7 +209,8 @@ def plot_calibration(
     ax : matplotlib Axes, optional
         Axes to draw on. By default, a new figure is created.
     pos_label : str, int, float or bool, optional
-        The positive class. By default it is the greater label, with a warning if that is text.
+        The class that the scores refer to. By default it is the greater label, as for
+        `decision_function` and the last column of `predict_proba`. The title names it.
 
     Returns
     -------
@@ -225,13 +230,14 @@ def plot_calibration(
     'predicted probability'
     """
     y, probability = compute_known_columns(y_true=y_true, probability=probability).values()
+    is_positive, suffix = _mark_positive(y, probability, pos_label)
     observed, predicted = calibration_curve(
-        _is_positive(y, pos_label), probability, n_bins=10, strategy="quantile"
+        is_positive, probability, n_bins=10, strategy="quantile"
     )
     ax = _plot_unit_square(
         ax,
         "calibrated",
-        title="Calibration",
+        title=f"Calibration{suffix}",
         xlabel="predicted probability",
         ylabel="fraction of positives",
     )
@@ -240,13 +246,25 @@ def plot_calibration(
     return ax
 
 
-def _is_positive(y: NDArray[Any], pos_label: Label | None) -> NDArray[np.bool_]:
-    """Return a mask of the samples of class ``pos_label``, by default of the greatest label."""
+def _mark_positive(
+    y: NDArray[Any], score: NDArray[Any], pos_label: Label | None
+) -> tuple[NDArray[np.bool_], str]:
+    """Return a mask of the class that the scores refer to, and its name for a title."""
     classes = np.unique(y)
-    if is_guess(classes, pos_label):
-        warn_of_guess(classes)
-    index = -1 if pos_label is None else get_positive_index(classes, pos_label)
-    return np.asarray(y == classes[index])
+    label = classes.tolist()[-1 if pos_label is None else get_positive_index(classes, pos_label)]
+    is_positive = np.asarray(y == label)
+    if label == infer_pos_label(classes):
+        return is_positive, ""
+    if pos_label is None and len(classes) == 2:
+        test = mannwhitneyu(score[is_positive], score[~is_positive], alternative="less", axis=None)
+        if test.pvalue < _MAX_CHANCE:
+            other = classes.tolist()[0]
+            raise ValueError(
+                f"the scores are higher for {other!r} than for {label!r}, to which they refer by "
+                f"default: pass pos_label={other!r} if they are its scores, or else "
+                f"pos_label={label!r}"
+            )
+    return is_positive, f" for class {name_class(label)}"
 
 
 @ordering_catchers
@@ -331,7 +349,8 @@ def plot_comparison(
     fits = comparison["fit_s"].items()
     ax.set_yticks(positions, labels=[f"{name}\nfit in {seconds:.2g} s" for name, seconds in fits])
     ax.set_ylim(-0.6, len(comparison) - 0.4)
-    direction = "higher" if metric in _HIGHER_IS_BETTER else "lower"
+    without_class = metric.partition("_")[0]
+    direction = "higher" if {metric, without_class} & _HIGHER_IS_BETTER else "lower"
     if metric == "coverage":
         direction = "closer to the quantile"
     ax.set(title="Cross-validation", xlabel=f"{metric.replace('_', ' ')} ({direction} is better)")

@@ -10,7 +10,8 @@ from numpy.typing import NDArray
 from scipy.special import expit, softmax
 
 from dask_dml._engine.sums import add_all
-from dask_dml.metrics._labels import is_known_class, unknown_classes_error
+from dask_dml._utils.objects import without_keys
+from dask_dml.metrics._labels import is_known_class, name_class, unknown_classes_error
 from dask_dml.metrics._outputs import Outputs, compute_class_indices
 from dask_dml.metrics._plan import (
     Plan,
@@ -25,6 +26,7 @@ from dask_dml.metrics._table import METRICS
 
 Totals = dict[str, Any]  # see `sum_metrics`
 
+_CLASS_METRICS = ("precision", "recall", "f1")
 _POINT_METRICS = {
     "r2": "r2_score",
     "rmse": "root_mean_squared_error",
@@ -148,6 +150,20 @@ def finish_metrics(totals: Totals, outputs: Outputs) -> dict[str, float]:
         values |= {"log_loss": np.nan, "brier": np.nan}
     if areas := totals.get("areas"):
         values |= {"roc_auc": areas.roc_auc, "average_precision": areas.average_precision}
+    if outputs.classes is not None and outputs.is_positive_open:
+        values = without_keys(values, [*_CLASS_METRICS, "average_precision"])
+        values |= _name_by_class(totals, outputs, outputs.classes)
+    return values
+
+
+def _name_by_class(totals: Totals, outputs: Outputs, classes: NDArray[Any]) -> dict[str, float]:
+    """Return the metrics of each of two classes, under names such as "recall_fraud"."""
+    values = {}
+    for index, label in enumerate(classes.tolist()):
+        metrics = _select_metrics(replace(outputs, positive_index=index))
+        for key in _CLASS_METRICS:
+            value, _ = record_warnings(metrics[key].finish, totals["labels"])
+            values[f"{key}_{name_class(label)}"] = float(value)
     return values
 
 

@@ -224,3 +224,11 @@ def test_a_branch_may_make_both_numbers_and_category_codes():
     assert not isinstance(columns.output_indices_["tablevectorizer"], slice)
     values = shap_values(pipeline, X)
     np.testing.assert_allclose(values.sum(axis=1), pipeline.predict(X), atol=1e-5)
+
+
+def test_a_linear_model_needs_a_background_for_a_single_row():
+    table = pd.DataFrame({"rooms": [1.0, 2.0, 6.0]})
+    model = dml.linear_model.LinearRegression().fit(table, 10 * table["rooms"])
+    with pytest.raises(dml.errors.DataError, match="pass the training set as background"):
+        shap_values(model, table[:1])
+    assert shap_values(model, table[:1], background=table)["rooms"].item() == pytest.approx(-20)

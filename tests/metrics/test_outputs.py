@@ -28,7 +28,7 @@ import dask_dml as dml
 from dask_dml.ensemble import HistGradientBoostingClassifier, HistGradientBoostingRegressor
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.linear_model import LinearSVC, LogisticRegression, QuantileRegressor, Ridge
-from dask_dml.metrics import evaluate, get_scorer, plot_calibration, plot_roc
+from dask_dml.metrics import evaluate, get_scorer, plot_calibration, plot_comparison, plot_roc
 from dask_dml.preprocessing import TableVectorizer
 from dask_dml.wrappers import ParallelPostFit
 
@@ -104,14 +104,49 @@ def test_metrics_refer_to_pos_label(label):
         assert_includes(metrics, expect(model, NUMBERS, label))
 
 
-def test_a_guess_between_text_labels_is_announced(report):
-    model = DummyClassifier().fit(NUMBERS, LOAN)
-    for function, first in ((evaluate, model), (dml.compare_models, {"prior": model})):
-        with pytest.warns(UserWarning, match="'good' is taken as .*pos_label='bad'") as caught:
-            assert np.all(function(first, NUMBERS, LOAN)["recall"] == 1.0)
-        assert [each.filename for each in caught] == [__file__]
-        assert np.all(function(first, NUMBERS, LOAN, pos_label="bad")["recall"] == 0.0)
-    assert report(model)["positive"] == {"name": "good", "other": "bad", "is_guessed": True}
+@pytest.mark.parametrize("labels", [("bad", "good"), ("worse", "good"), (1, 2)])
+def test_each_class_has_its_metrics_if_nothing_says_which_is_positive(labels):
+    y = np.where(LOAN == "bad", *labels)
+    model = LogisticRegression().fit(NUMBERS, y)
+    for features in (NUMBERS, da.from_array(NUMBERS, chunks=400)):
+        metrics = evaluate(model, features, y)
+        assert not metrics.keys() & {"precision", "recall", "f1", "average_precision"}
+        for label in labels:
+            expected = evaluate(model, NUMBERS, y, pos_label=label)
+            assert metrics["roc_auc"] == pytest.approx(expected["roc_auc"])
+            for name in ("precision", "recall", "f1"):
+                assert metrics[f"{name}_{label}"] == pytest.approx(expected[name])
+
+
+@pytest.mark.parametrize(
+    "labels", [("yes", "no"), ("Yes", "no"), ("bad", "not bad"), ("1", "0"), (255, 0), (1, -1)]
+)
+def test_some_labels_say_which_is_positive(labels):
+    y = np.where(LOAN == "bad", *labels)
+    model = LogisticRegression().fit(NUMBERS, y)
+    assert evaluate(model, NUMBERS, y) == evaluate(model, NUMBERS, y, pos_label=labels[0])
+
+
+def test_a_comparison_names_the_classes_whatever_a_threshold_refers_to():
+    prior = DummyClassifier()
+    models = {"prior": prior, "fixed": FixedThresholdClassifier(prior, pos_label="bad")}
+    scores = dml.compare_models(models, NUMBERS, LOAN, cv=2)
+    assert "recall" not in scores
+    assert scores[["recall_bad", "recall_good"]].to_numpy().tolist() == [[0, 1], [0, 1]]
+    assert "higher" in plot_comparison(scores, "recall_bad", Figure().add_subplot()).get_xlabel()
+    assert np.all(dml.compare_models(models, NUMBERS, LOAN, cv=2, pos_label="bad")["recall"] == 0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("rare", ["bad", "worse"])
+def test_a_report_is_about_the_rarer_class_if_nothing_says_which_is_positive(report, rare):
+    y = np.where(LOAN == "bad", rare, "good")
+    model = LogisticRegression().fit(NUMBERS, y)
+    page = report(model, NUMBERS, y)
+    assert page["positive"] == {"name": rare, "other": "good", "is_open": True}
+    expected = report(model, NUMBERS, y, pos_label=rare)
+    assert page["results"]["metrics"] == expected["results"]["metrics"]
+    assert page["features"] == expected["features"]
 
 
 @pytest.mark.parametrize("plot", [plot_roc, plot_calibration])
@@ -121,8 +156,10 @@ def test_plots_take_pos_label(plot):
     ours = plot(LOAN, probability, figure.add_subplot(), pos_label="bad")
     expected = plot(LOAN.eq("bad"), probability, figure.add_subplot())
     np.testing.assert_array_equal(ours.lines[1].get_xydata(), expected.lines[1].get_xydata())
-    with pytest.warns(UserWarning, match="positive class"):
+    assert ours.get_title().endswith("for class bad")
+    with pytest.raises(ValueError, match=r"higher for 'bad'.*pass pos_label='bad'"):
         plot(LOAN, probability, ours)
+    assert plot(LOAN, 1 - probability, ours).get_title().endswith("for class good")
 
 
 @pytest.mark.parametrize(
