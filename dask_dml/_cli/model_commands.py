@@ -192,7 +192,7 @@ pos_label_option = click.option(
     "--pos-label",
     metavar="CLASS",
     help="For two classes, the one to which precision and recall refer; by default that of the "
-    "model's threshold, or else the greater label.",
+    "model's threshold, or the one that the labels imply, such as 1 or yes.",
 )
 
 
@@ -235,6 +235,7 @@ def evaluate_command(
     metrics = evaluate(fitted, X, y, pos_label=label)
     _, weight = open_rows(X, y).target_and_weight(fitted)
     result: dict[str, object] = {**metrics, "weighted": weight is not None}
-    if (positive := describe_outputs(fitted, label).pos_label) is not None:
-        result["pos_label"] = str(positive)
+    outputs = describe_outputs(fitted, label)
+    if outputs.pos_label is not None and not outputs.is_positive_open:
+        result["pos_label"] = str(outputs.pos_label)
     print_result(result)

@@ -32,9 +32,9 @@ from dask_dml._partitions.collections.selection import (
 from dask_dml._storage.parties.federated_dataset import PartyColumn
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml.errors import DataError, DataWarning, IncompatibleError
-from dask_dml.metrics import evaluate
-from dask_dml.metrics._evaluate import flatten_labels
-from dask_dml.metrics._labels import Label, check_pos_label, is_guess, is_known_class, warn_of_guess
+from dask_dml.metrics._evaluate import evaluate_outputs, flatten_labels
+from dask_dml.metrics._labels import Label, check_pos_label, is_known_class
+from dask_dml.metrics._outputs import describe_outputs
 from dask_dml.model_selection._candidate_fits import as_row_set
 from dask_dml.model_selection._lazy_folds import count_classes
 from dask_dml.model_selection._party_splits import resolve_cv
@@ -75,7 +75,7 @@ def compare_models(
         If `cv` is an integer, all samples of a group are put in the same fold.
     pos_label : str, int, float or bool, optional
         For two classes, the one to which the precision and recall of all models refer. By default
-        it is the greater label, with a warning if that is text.
+        it is the one that the labels imply, such as 1 or "yes", or else each class gets its own.
 
     Returns
     -------
@@ -172,9 +172,6 @@ def _compare(
             classes = np.sort(cells.classes)
             splits = _without_unknown_classes(splits, cells.labels)
     check_pos_label(classes, pos_label)
-    # Warn here, once for all models and folds, if we have to guess the positive class.
-    if classes is not None and is_guess(classes, pos_label):
-        warn_of_guess(classes)
     scores = _score_on_splits(
         models, X, y, splits=splits, pos_label=pos_label, is_lazy=rows.is_lazy
     )
@@ -315,9 +312,9 @@ def _fit_and_evaluate(
     started_s = time.perf_counter()
     model.fit(*train)
     fit_s = time.perf_counter() - started_s
-    if pos_label is None and is_classifier(model) and len(model.classes_) == 2:
-        pos_label = model.classes_[1]  # the same for all models, whatever their thresholds refer to
-    metrics = evaluate(model, *test, pos_label=pos_label)
+    # The positive class is the same for all models, whatever their thresholds refer to.
+    outputs = describe_outputs(model).with_positive(pos_label)
+    metrics = evaluate_outputs(model, *test, outputs=outputs)
     del metrics["n_rows"]
     return metrics | {"fit_s": fit_s}
 

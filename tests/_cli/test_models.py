@@ -338,11 +338,10 @@ class TestEvaluate:
             metrics.mean_absolute_error(data[3], predicted, sample_weight=weight)
         )
 
-    @pytest.mark.filterwarnings("default:.*taken as the positive class")
-    def test_a_guessed_positive_class_is_named(self, stores):
-        result = call("evaluate", stores / "two-model.zarr", stores / "two.zarr", "--json")
-        assert "use --pos-label late or --pos-label 'on time'" in result.stderr
-        assert json.loads(result.stdout)["pos_label"] == "on time"
+    def test_each_class_is_named_if_nothing_says_which_is_positive(self, stores):
+        result = call_json("evaluate", stores / "two-model.zarr", stores / "two.zarr")
+        assert result.keys() >= {"recall_late", "recall_on time"}
+        assert not result.keys() & {"recall", "pos_label"}
 
     @pytest.mark.parametrize(
         ("labels", "text"), [(["bad", "good"], "bad"), ([0.0, 1.0], "0"), ([False, True], "false")]

@@ -46,7 +46,7 @@ from dask_dml._partitions.collections.dask_frames import (
     open_blocks,
     partitions_of,
 )
-from dask_dml._partitions.values.cf_encoding import refuse_undecoded
+from dask_dml._partitions.values.cf_encoding import mask_invalid, refuse_undecoded
 from dask_dml._partitions.values.dtypes import (
     as_pandas,
     float_type,
@@ -111,7 +111,8 @@ def unwrap_array(values: Any, argument: str) -> Any:
         )
     if all(hasattr(values, name) for name in ("chunks", "shape", "dtype", "__getitem__")):
         refuse_undecoded(values, argument)
-        return fill_masked_chunks(as_chunked_array(values, values.chunks), argument)
+        chunked = fill_masked_chunks(as_chunked_array(values, values.chunks), argument)
+        return mask_invalid(values, chunked, argument)
     return as_pandas(values)
 
 
@@ -131,8 +132,8 @@ def _unwrap_xarray(values: Any, argument: str) -> Any:
     if is_unread(values):
         chunks = tuple(values.encoding.get("preferred_chunks", {}).values())
         # We read from a shallow copy, because xarray caches an array once it is read in full.
-        return as_chunked_array(values.copy(deep=False), chunks)
-    return unwrap_array(values.data, argument)
+        return mask_invalid(values, as_chunked_array(values.copy(deep=False), chunks), argument)
+    return mask_invalid(values, unwrap_array(values.data, argument), argument)
 
 
 def unwrap_if_array(values: object, argument: str) -> Any:
