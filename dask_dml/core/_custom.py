@@ -6,7 +6,7 @@ gets blocks in one format, whichever container the data came in, and cannot modi
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from copy import copy, deepcopy
 from dataclasses import dataclass, fields, is_dataclass, replace
 from functools import partial
@@ -32,10 +32,15 @@ from dask_dml._partitions.values.targets import TargetKind
 from dask_dml._runtime.fit_identity import identify_fit
 from dask_dml._runtime.restart import call_with_restarts
 from dask_dml._utils.call_site import warn_at_call_site
+from dask_dml.core._divergence import SMALL_LOSS, has_diverged
 from dask_dml.core._estimator import Estimator
-from dask_dml.errors import DataError, IncompatibleError
+from dask_dml.errors import DataError, FitError, IncompatibleError
 
 T = TypeVar("T")
+
+# A solver's objective may be that of a mini-batch, or one that it maximizes, so only a fit that has
+# not converged and has grown it by this factor counts as diverged.
+_MAX_GROWTH = 1e3
 
 
 def train(
@@ -72,6 +77,8 @@ def train(
         If a query or step modifies its own fields or a block's arrays.
     ClusterError
         If the cluster cannot run a fit.
+    FitError
+        If the solver reaches `MAX_ITER` with a thousand times its first objective.
 
     Examples
     --------
@@ -117,6 +124,8 @@ def _train(
         spec = run.describe(type(estimator).__name__)
         guarded = replace(run, executor=_GuardedExecutor(run.executor, block_format))
         state, passes = guarded.train(solver, spec, summary)
+        if state.reason == MAX_ITER:
+            _refuse_divergence(estimator, run.history.frame()["objective"])
     if state.reason == MAX_ITER:
         message = f"{type(estimator).__name__} has not converged in {state.n_iter} iterations"
         warn_at_call_site(f"{message}: allow more, or raise the tolerance", ConvergenceWarning)
@@ -126,6 +135,17 @@ def _train(
     if estimator._target_kind is TargetKind.CLASSES:
         estimator.classes_ = summary.total.classes
     return state
+
+
+def _refuse_divergence(estimator: Estimator, objectives: Iterable[float]) -> None:
+    """Raise if the last objective is far above the first. Rounds without one have NaN."""
+    known = [value for value in objectives if not np.isnan(value)]
+    if known and has_diverged(known[-1], known[0], _MAX_GROWTH, floor=SMALL_LOSS):
+        raise FitError(
+            f"{type(estimator).__name__} has diverged: its objective went from {known[0]:.4g} to "
+            f"{known[-1]:.4g}. Scale the features, or let the solver take shorter steps. If it "
+            "maximizes, negate the value of its state"
+        )
 
 
 def ask(

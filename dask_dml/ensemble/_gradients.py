@@ -103,7 +103,8 @@ class BoostingSums(Payload):
         if not np.isfinite(self.gradient_stats).all():
             raise DataError(
                 "y, sample_weight or offset has values that are too large to compute with: rescale "
-                "them. For a loss with a log link, the offset is the logarithm of the exposure"
+                "them. For a loss with a log link, the offset is the logarithm of the exposure. "
+                "If the fit has diverged, lower learning_rate"
             )
         return [GradientStats(*stats) for stats in self.gradient_stats.T.tolist()]
 

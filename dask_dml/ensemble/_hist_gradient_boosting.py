@@ -52,6 +52,7 @@ from dask_dml._utils.param_validation import (
     wrong_argument,
 )
 from dask_dml._utils.typing import Array
+from dask_dml.core._divergence import has_diverged
 from dask_dml.core._estimator import rollback_on_error
 from dask_dml.core._validation_set import reading_validation_set, warn_of_first_round
 from dask_dml.ensemble._base import (
@@ -68,7 +69,13 @@ from dask_dml.ensemble._booster import (
     BoostingSolver,
     round_mantissa,
 )
-from dask_dml.ensemble._early_stopping import SCORES, BlockScorer, EarlyStopping, select_scored_rows
+from dask_dml.ensemble._early_stopping import (
+    LOSSES,
+    SCORES,
+    BlockScorer,
+    EarlyStopping,
+    select_scored_rows,
+)
 from dask_dml.ensemble._foreign_names import (
     constructor_explains_foreign_names,
     explains_foreign_names,
@@ -77,7 +84,7 @@ from dask_dml.ensemble._foreign_names import (
 from dask_dml.ensemble._gradients import BoostingBlockState, BoostingObjective, SplitSettings
 from dask_dml.ensemble._predictor import Ensemble, Trees
 from dask_dml.ensemble._solver import TrainingSetup
-from dask_dml.errors import DataError, DataWarning, IncompatibleError
+from dask_dml.errors import DataError, DataWarning, FitError, IncompatibleError
 from dask_dml.metrics._scorer import (
     check_scorers_at_parties,
     is_standard_scorer,
@@ -251,6 +258,8 @@ class BaseHistGradientBoosting(TreeEstimator):
         IncompatibleError
             If the arguments are incompatible with each other, or if a custom loss returns invalid
             gradients or hessians.
+        FitError
+            If the fit diverges, because `learning_rate` is too high.
         """
         self._check_arguments()
         check_same_coordinates(X=X, X_val=X_val)
@@ -271,6 +280,7 @@ class BaseHistGradientBoosting(TreeEstimator):
         )
         assert isinstance(solver, BoostingSolver)
         self.n_iter_ = solver.stopping.find_best_iteration(state.curve)
+        self._refuse_divergence(state.curve, n_initial=len(solver.stopping.initial_curve))
         self.n_trees_per_iteration_ = len(state.baseline)
         self._curve = state.curve
         self._ensemble = self._truncate(self.n_iter_)
@@ -292,6 +302,20 @@ class BaseHistGradientBoosting(TreeEstimator):
         elif has_validation_score and self.n_iter_ == 1 < state.n_iter:  # A refit keeps more.
             warn_of_first_round(self, has_given_set=validation is not None)
         return self
+
+    def _refuse_divergence(self, curve: Array, n_initial: int) -> None:
+        """Raise if the kept trees have a far higher training loss than the start of the fit."""
+        losses = curve[:, LOSSES][:, 0]
+        # A warm start may have almost no loss, so the baseline counts as a start too.
+        start_loss = float(np.fmax(losses[0], losses[n_initial]))
+        loss = float(losses[self.n_iter_])
+        is_measured = not math.isnan(start_loss)  # A custom loss has no value.
+        if is_measured and has_diverged(loss, start_loss):
+            raise FitError(
+                f"{type(self).__name__} has diverged: its training loss went from "
+                f"{start_loss:.4g} to {loss:.4g}. Pass a learning_rate below "
+                f"{min(self.learning_rate, 1.0):g}, or raise l2_regularization"
+            )
 
     def _refit(
         self, n_iter: int, X: object, y: object, sample_weight: object, offset: object

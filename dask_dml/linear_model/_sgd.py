@@ -13,6 +13,7 @@ from typing import Any, ClassVar, NamedTuple, Self
 import numpy as np
 from numpy.typing import ArrayLike
 from scipy.special import expit
+from sklearn.base import is_classifier
 from sklearn.exceptions import ConvergenceWarning
 from sklearn.utils.metaestimators import available_if
 
@@ -33,6 +34,7 @@ from dask_dml._topologies.topology import TrainingPlan
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.param_validation import no_effect, with_parameters
 from dask_dml._utils.typing import Array
+from dask_dml.core._divergence import has_diverged
 from dask_dml.core._estimator import Estimator, draw_seed
 from dask_dml.core._run import Run
 from dask_dml.core._sgd import adapt_to_blocks, explain_schedule, plan_shuffle
@@ -50,6 +52,10 @@ _OUR_CONSTRAINTS = {
     "momentum": [Interval(Real, 0, 1, closed="left")],
     "local_steps": [Interval(Integral, 1, None, closed="left"), None],
 }
+_SHORTER_STEPS = (
+    "Scale the features, as with StandardScaler, or use learning_rate='adaptive' with a smaller "
+    "eta0"
+)
 _PASSIVE_AGGRESSIVE = ("pa1", "pa2")
 _DRIVER_COPIES = 10  # The driver holds about this many arrays of the state's size.
 # Sparse blocks have gains, and raise their rate only to this fraction of the stable one. More
@@ -60,6 +66,13 @@ _SPARSE_HINGE_RAISE = _SPARSE_RAISE / 8
 # Every row moves the intercept, so a rate that suits rare features would leave it noisy. On sparse
 # blocks it averages over at least this many rows. scikit-learn always divides its rate by as much.
 _INTERCEPT_ROWS = 100
+# A fit has diverged if its loss has grown by these factors. Some fits are noisy by design: a
+# passive-aggressive step fits the last row, and on small data a classifier's default rate inflates
+# the scores while their signs are good. One epoch on a small batch is noisier still.
+_MAX_GROWTH = 2.0
+_MAX_NOISY_GROWTH = 1e3
+_MAX_BATCH_GROWTH = 1e4
+_FEW_ROWS = 32  # The loss of fewer rows often doubles by chance.
 
 
 class _Descent(NamedTuple):
@@ -189,10 +202,15 @@ class _StochasticDescent(LinearEstimator):
         intercept_init : array-like of shape (n_outputs,), optional
             Initial intercepts.
 
+        Raises
+        ------
+        DataError
+            If the fit diverges, as it does on features that are far from standardized.
+
         Warns
         -----
         ConvergenceWarning
-            If the objective on all samples is higher than at the start. Unless `tol` is None, also
+            If noise leaves the objective somewhat above the start. Unless `tol` is None, also
             if `max_iter` is reached, or if the objective is found to be 2 % above its minimum.
         DataWarning
             If the blocks differ, and their rows are not shuffled.
@@ -213,6 +231,11 @@ class _StochasticDescent(LinearEstimator):
             outcome, check_passes = self._measure_outcome(
                 run, descent.summary, descent.initial, descent.final
             )
+            if outcome is not None and outcome.is_worse_than_start:
+                is_noisy = is_classifier(self) or self.learning_rate in _PASSIVE_AGGRESSIVE
+                growth = _MAX_NOISY_GROWTH if is_noisy else _MAX_GROWTH
+                self._refuse_divergence(run, descent, growth)
+                check_passes += 1
         self._set_result(descent)
         self.n_passes_ += check_passes
         if message := self._compose_warning(outcome, descent.progress.reason):
@@ -235,8 +258,40 @@ class _StochasticDescent(LinearEstimator):
             if not is_new:
                 self._feature_schema.check_width(len(run.source.feature_names))
             descent = self._descend(run, seed, coef=coef, intercept=intercept, is_partial=True)
+            # The loss that the steps have seen is known already, and spares most calls a pass.
+            is_suspect = descent.progress.objectives[-1] > _MAX_BATCH_GROWTH
+            needs_check = is_suspect and self.loss != "perceptron"
+            if needs_check:
+                self._refuse_divergence(run, descent, _MAX_BATCH_GROWTH, floor=1.0)
         self._set_result(descent)
+        self.n_passes_ += int(needs_check)
         return self
+
+    def _refuse_divergence(
+        self, run: Run, descent: _Descent, growth: float, floor: float = 0.0
+    ) -> None:
+        """Raise if the loss has doubled, and is ``growth`` times that of a constant model.
+
+        The start alone does not tell, since a warm one may have almost no loss, or a huge one.
+        This takes a pass. See `has_diverged` for ``floor``.
+        """
+        summary = descent.summary
+        final = descent.final
+        constant = np.zeros_like(final.theta)
+        if self.fit_intercept and not is_classifier(self) and summary.target_moments.scatter:
+            constant[:, -1] = summary.target_moments.mean
+        rule = final.rule.for_loss_only()
+        objective = LinearObjective(run.run_query, summary, rule, final.class_weight)
+        with np.errstate(all="ignore"):
+            losses = objective.evaluate([descent.initial.theta, constant, final.theta])
+        start_loss, constant_loss, loss = losses.tolist()
+        start_growth = growth if summary.n_rows < _FEW_ROWS else _MAX_GROWTH
+        has_grown = has_diverged(loss, start_loss, start_growth, floor)
+        if has_grown and has_diverged(loss, constant_loss, growth, floor):
+            raise DataError(
+                f"{type(self).__name__} has diverged: its loss is {loss:.4g}, and was "
+                f"{start_loss:.4g} at the start. {_SHORTER_STEPS}"
+            )
 
     def _descend(
         self,
@@ -431,10 +486,8 @@ class _StochasticDescent(LinearEstimator):
         """Return the message of a `ConvergenceWarning`, or "" if none is due."""
         name = type(self).__name__
         if outcome is not None and outcome.is_worse_than_start:
-            return (
-                f"{name} took steps that are too long: {outcome.compare_with_start()}. Scale the "
-                "features to similar ranges, or use learning_rate='adaptive' with a smaller eta0"
-            )
+            change = outcome.compare_with_start()
+            return f"{name} took steps that are too long: {change}. {_SHORTER_STEPS}"
         if self.tol is None:
             return ""
         if reason == MAX_ITER:

@@ -39,6 +39,7 @@ from dask_dml._utils.param_validation import (
 from dask_dml._utils.serialization import require
 from dask_dml._utils.typing import Array
 from dask_dml.core._custom import BlockFormat, check_sample_shape, map_rows, open_samples
+from dask_dml.core._divergence import SMALL_LOSS, has_diverged
 from dask_dml.core._estimator import Estimator, RunParameters, draw_seed
 from dask_dml.core._run import Run
 from dask_dml.core._scoring import score_predictions
@@ -48,7 +49,7 @@ from dask_dml.core._validation_set import (
     reading_validation_set,
     warn_of_first_round,
 )
-from dask_dml.errors import DataError, DataWarning, IncompatibleError
+from dask_dml.errors import DataError, DataWarning, FitError, IncompatibleError
 from dask_dml.neural_network._criterion import Criterion
 from dask_dml.neural_network._network import (
     Module,
@@ -207,7 +208,7 @@ class _TorchEstimator(RunParameters, Estimator):
         Warns
         -----
         ConvergenceWarning
-            If the loss is higher than before training, or `lr_scheduler` has ended training early.
+            If the loss ends a little above its start, or `lr_scheduler` has ended training early.
         DataWarning
             If the blocks differ, and their rows are not shuffled.
 
@@ -307,7 +308,10 @@ class _TorchEstimator(RunParameters, Estimator):
             )
         change = f"{type(self).__name__}'s loss went from {first_loss:.4g} to {loss:.4g}"
         if loss > first_loss + MAX_EXCESS * abs(first_loss):
-            return f"{change}: lower learning_rate, or standardize X and y"
+            message = f"{change}: lower learning_rate, or standardize X and y"
+            if has_diverged(loss, first_loss, floor=SMALL_LOSS):
+                raise FitError(f"training has diverged. {message}")
+            return message
         last_rate = solver.get_learning_rate(state)
         if last_rate < _DECAYED_FRACTION * self.learning_rate:
             # Has the scheduler ended training too soon? Try a point further in the same direction.

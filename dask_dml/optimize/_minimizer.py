@@ -27,6 +27,7 @@ from dask_dml._utils.param_validation import (
 )
 from dask_dml._utils.typing import Array
 from dask_dml.core._custom import open_samples
+from dask_dml.core._divergence import SMALL_LOSS, has_diverged
 from dask_dml.core._estimator import Estimator, RunParameters, draw_seed
 from dask_dml.core._run import Run
 from dask_dml.core._sgd import adapt_to_blocks, explain_schedule, plan_shuffle
@@ -55,8 +56,6 @@ _SHORT_STEP = 1e-4
 _LONG_STEP = 0.1
 _KINK_RATIO = 10.0
 _SGD_EXTRA_PASSES = 3.0  # for the data summary, and to measure the loss at the end
-# SGD has diverged if the loss has grown by this factor.
-_DIVERGENCE_FACTOR = 1e12
 _SUSPICIOUS_LOSS = -1e3  # A loss below this is tested for a lower bound even if it has converged.
 # If the magnitudes of the features differ by more than this factor, theta is rescaled. Features far
 # from zero remain nearly collinear, and can make L-BFGS stop early, so its tolerance is cut too.
@@ -163,7 +162,8 @@ class Minimizer(RunParameters, Estimator):
         Warns
         -----
         ConvergenceWarning
-            If `max_iter` is reached, or SGD ends above the start or is found short of the minimum.
+            If `max_iter` is reached, or SGD is found short of the minimum. Also if it ends a little
+            above `start`, which is then the result.
 
         Raises
         ------
@@ -277,15 +277,15 @@ class Minimizer(RunParameters, Estimator):
 
         why = explain_schedule(run, schedule)
         spec = run.describe("stochastic gradient descent", "custom", why)
-        divergence_error = FitError(
-            f"Minimizer's loss became NaN or enormous during SGD with learning_rate={eta:.3g}: "
-            "pass a smaller one, standardize the features, look for rows that give log(0), and "
-            "make sure that the loss has a lower bound"
+        remedy = (
+            f"Pass a learning_rate below {eta:.3g}, standardize the features, or use "
+            "solver='lbfgs'. Look for rows that give log(0), and make sure that the loss has a "
+            "lower bound"
         )
         try:
             state = run.descend(LocalSGD(query=query, progress=progress), spec, summary)
         except NotFiniteError:
-            raise divergence_error from None
+            raise FitError(f"Minimizer's loss became NaN or enormous in SGD. {remedy}") from None
 
         theta = state.parameters.ravel()
         outcome = measure_outcome(
@@ -295,12 +295,11 @@ class Minimizer(RunParameters, Estimator):
             n_rows=schedule.n_rows,
             tol=0.0,
         )
-        max_loss = _DIVERGENCE_FACTOR * max(abs(outcome.start_value), 1.0)
-        if not outcome.value < max_loss:  # NaN fails this test too.
-            raise divergence_error
+        if has_diverged(outcome.value, outcome.start_value, floor=SMALL_LOSS):
+            raise FitError(f"Minimizer has diverged: {outcome.compare_with_start()}. {remedy}")
         return _Minimum(
-            theta=theta,
-            value=outcome.value,
+            theta=start if outcome.is_worse_than_start else theta,
+            value=outcome.start_value if outcome.is_worse_than_start else outcome.value,
             n_iter=state.n_iter,
             passes=_SGD_EXTRA_PASSES + state.n_iter,
             warning=_describe_sgd_problem(outcome, state.reason, eta),
@@ -379,8 +378,9 @@ def _describe_sgd_problem(outcome: ObjectiveCheck, reason: str, eta: float) -> s
     """Return the warning that the end of SGD calls for, or an empty string."""
     if outcome.is_worse_than_start:
         return (
-            f"Minimizer's steps were too long: {outcome.compare_with_start()}. Pass a "
-            f"learning_rate below {eta:.3g} or a better start, or use solver='lbfgs'"
+            "Minimizer keeps its start, which SGD did not improve on: "
+            f"{outcome.compare_with_start()}. Pass a learning_rate below {eta:.3g}, or use "
+            "solver='lbfgs'"
         )
     if outcome.is_short_of_minimum and reason == CONVERGED:
         return (

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 import sklearn.linear_model
+from sklearn.utils import estimator_checks
 from sklearn.utils.estimator_checks import parametrize_with_checks
 
 from dask_dml.cluster import KMeans
@@ -44,9 +45,12 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore:SGDRegressor (took steps that|has stopped making)"),
 ]
 
+# Their features have a mean of 100, on which scikit-learn's SGD returns a diverged model.
+UNSCALED_CHECKS = ("check_fit_idempotent", "check_fit_check_is_fitted", "check_n_features_in")
+
 
 def failures(estimator):
-    """Checks that scikit-learn's own estimator fails too."""
+    """Checks that scikit-learn's own estimator fails too, or passes with a diverged model."""
     if isinstance(estimator, GridSearchCV):
         return {"check_classifiers_one_label_sample_weights": "the message is that of a fit"}
     if type(estimator) is ParallelPostFit:
@@ -56,7 +60,17 @@ def failures(estimator):
     if not isinstance(estimator, SGDClassifier | SGDRegressor | KMeans | trees):
         return {}
     checks = (f"check_sample_weight_equivalence_on_{kind}_data" for kind in ("dense", "sparse"))
-    return dict.fromkeys(checks, "a row of weight 2 is one draw, step or row, and not two")
+    reasons = dict.fromkeys(checks, "a row of weight 2 is one draw, step or row, and not two")
+    if isinstance(estimator, SGDClassifier | SGDRegressor):
+        reasons |= dict.fromkeys(UNSCALED_CHECKS, "the default rate diverges, which is an error")
+    return reasons
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("check", UNSCALED_CHECKS)
+@pytest.mark.parametrize("cls", [SGDClassifier, SGDRegressor])
+def test_sgd_passes_the_checks_on_unscaled_features_with_a_small_rate(cls, check):
+    getattr(estimator_checks, check)(cls.__name__, cls(learning_rate="adaptive", eta0=1e-6))
 
 
 @pytest.mark.slow(quick_cases=70)

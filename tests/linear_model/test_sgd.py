@@ -33,7 +33,7 @@ RULES = [
     {"loss": "squared_error", "learning_rate": "constant", "average": True},
     {"loss": "huber", "penalty": "elasticnet", "epsilon": 0.3},
     {"loss": "epsilon_insensitive", "penalty": "l1"},
-    {"loss": "squared_epsilon_insensitive", "class_weight": "balanced"},
+    {"loss": "squared_epsilon_insensitive", "class_weight": "balanced", "alpha": 10.0},
 ]
 
 
@@ -326,8 +326,10 @@ def test_an_l1_penalty_on_several_blocks_selects_the_features_of_the_lasso(rule,
 def test_a_result_that_is_worse_than_the_start_says_so():
     X, _ = make_line()
     with pytest.warns(ConvergenceWarning, match="and was 1 at the start. Scale the features"):
-        model = SGDClassifier().fit(1e3 * X, np.arange(len(X)) % 2)
+        model = SGDClassifier().fit(3.0 * X, np.arange(len(X)) % 2)
     assert "too long" in str(model.diagnose())
+    with pytest.raises(DataError, match=r"and was 1 at the start. Scale the features"):
+        SGDClassifier().fit(1e3 * X, np.arange(len(X)) % 2)
 
 
 @pytest.mark.parametrize("rule", RULES[:4], ids=lambda rule: rule["loss"])

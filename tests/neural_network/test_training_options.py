@@ -12,7 +12,7 @@ from sklearn.exceptions import ConvergenceWarning
 from support.networks import nn, require_torch
 
 import dask_dml as dml
-from dask_dml.errors import DataError, IncompatibleError
+from dask_dml.errors import DataError, FitError, IncompatibleError
 from dask_dml.neural_network import TorchClassifier, TorchRegressor
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("torch")]
@@ -215,7 +215,7 @@ def test_a_classifier_must_end_in_logits(torch):
 
 
 def test_a_network_that_ends_worse_than_it_began_says_so():
-    with pytest.warns(ConvergenceWarning, match="lower learning_rate"):
+    with pytest.raises(FitError, match="lower learning_rate"):
         TorchRegressor(make_line, epochs=1, learning_rate=100.0).fit(X, NOISE)
 
 

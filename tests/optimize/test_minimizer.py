@@ -134,7 +134,7 @@ def test_a_loss_with_kinks_can_skip_the_check():
 def test_fits_that_do_not_converge_say_so():
     with pytest.warns(ConvergenceWarning, match="raise max_iter"):
         Minimizer(weibull, START, max_iter=2).fit(X, Y)
-    with pytest.raises(FitError, match="learning_rate=1e"):
+    with pytest.raises(FitError, match="learning_rate below 1e"):
         Minimizer(weibull, START, solver="sgd", learning_rate=1e3).fit(X, Y)
     with pytest.raises(IncompatibleError, match="use solver='sgd'"):
         Minimizer(weibull, START, runtime=dml.Runtime(consistency="async")).fit("no such data")
@@ -169,7 +169,7 @@ def test_sgd_weighs_rows_equally_although_each_block_reaches_its_own_optimum(chu
 
 def test_a_loss_that_explodes_but_stays_finite_is_an_error():
     features = np.random.default_rng(0).normal(size=(200, 1))
-    with pytest.raises(FitError, match="NaN or enormous"):
+    with pytest.raises(FitError, match="has diverged"):
         Minimizer(squared, [0.0], solver="sgd", learning_rate=1e3).fit(features, features[:, 0])
 
 
@@ -249,6 +249,7 @@ def test_sgd_that_ends_far_from_the_minimum_says_so():
     model = Minimizer(squared, best, solver="sgd", learning_rate=0.3, batch_size=2, max_iter=1)
     with pytest.warns(ConvergenceWarning, match="at the start. Pass a learning_rate below 0.3"):
         model.fit(X, target)
+    np.testing.assert_array_equal(model.theta_, best)
 
 
 def test_a_constant_in_the_loss_does_not_hide_that_sgd_has_barely_begun():
