@@ -1,7 +1,7 @@
 """Checks of what `TableVectorizer` could not know about the model behind it.
 
 They go by the names of the features, which our scalers and imputer pass on. A step that drops the
-names, such as PCA or a scaler of scikit-learn, switches them off.
+names, such as PCA or a scaler of scikit-learn, switches them off, except for `summary()`.
 """
 
 from __future__ import annotations
@@ -9,12 +9,17 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from numbers import Real
 from typing import NamedTuple
 
+from sklearn.exceptions import NotFittedError
+
 from dask_dml._partitions.values.parse_warnings import warn_of_columns
 from dask_dml._utils.call_site import warn_at_call_site
-from dask_dml.errors import PerformanceWarning
+from dask_dml._utils.objects import shorten_reprs
+from dask_dml._utils.pipelines import list_running_steps, walk_steps
+from dask_dml.errors import DataError, PerformanceWarning
 
 # Such as "ad: target mean" for linear models, and "ad.weighted_share_of_late" for trees.
 _TARGET_MEAN = re.compile(
@@ -42,8 +47,33 @@ def list_target_means(names: Iterable[str]) -> list[TargetMeanFeature]:
     return [feature for feature, count in counts.items() if count > 2 or not feature.is_share]
 
 
+def list_hidden_target_means(has_names: bool) -> list[str]:
+    """List the columns with target means in the running pipeline that a model's names do not show.
+
+    `TargetEncoder` keeps the names of its columns, and other steps may drop all names.
+    """
+    columns: list[str] = []
+    for outer_step in list_running_steps()[:-1]:
+        for step in walk_steps(outer_step):
+            if hasattr(step, "target_mean_"):
+                unnamed = (f"x{j}" for j in range(step.n_features_in_))
+                columns.extend(getattr(step, "feature_names_in_", unnamed))
+            elif not has_names and type(step).__name__ == "TableVectorizer":
+                with suppress(NotFittedError):  # It may come after the step that fits this model.
+                    features = list_target_means(step.get_feature_names_out())
+                    columns.extend(feature.column for feature in features)
+    return columns
+
+
+def list_averaged_columns(model: object) -> list[str]:
+    """List the columns whose target means a fitted model uses, which void its intervals."""
+    features = list_target_means(getattr(model, "feature_names_in_", ()))
+    hidden = getattr(model, "_hidden_target_means", ())
+    return sorted({*hidden, *(feature.column for feature in features)})
+
+
 def check_target_means(names: Sequence[str], sample_weight: object, n_classes: int) -> None:
-    """Warn of target means that were computed for another fit than this one."""
+    """Refuse target means of class numbers, and warn of those that ignore the model's weights."""
     features = list_target_means(names)
     if not isinstance(sample_weight, Real | None):
         unweighted = (feature.column for feature in features if not feature.is_weighted)
@@ -52,12 +82,12 @@ def check_target_means(names: Sequence[str], sample_weight: object, n_classes: i
             "The model has a sample_weight that TableVectorizer did not get. Pass it to both, as "
             "in pipeline.fit(X, y, tablevectorizer__sample_weight=w, ...).",
         )
-    if n_classes > 2:
-        averaged = (feature.column for feature in features if not feature.is_share)
-        warn_of_columns(
-            dict.fromkeys(averaged, "its target means are averages of class numbers"),
-            f"TableVectorizer took the {n_classes} classes for a continuous target. Use "
-            "TableVectorizer(target_type='multiclass').",
+    averaged = [feature.column for feature in features if not feature.is_share]
+    if n_classes > 2 and averaged:
+        raise DataError(
+            f"the target means of {shorten_reprs(averaged)} are averages of class numbers, since "
+            f"TableVectorizer took the {n_classes} classes for a continuous target: use "
+            "TableVectorizer(target_type='multiclass')"
         )
 
 

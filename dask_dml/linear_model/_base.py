@@ -31,6 +31,7 @@ from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.objects import shorten_reprs
 from dask_dml._utils.param_validation import Count, PositiveOrInf, with_parameters
 from dask_dml._utils.typing import Array
+from dask_dml.core._encoded_features import list_hidden_target_means
 from dask_dml.core._estimator import RunParameters, WeightedClasses
 from dask_dml.core._run import Run
 from dask_dml.errors import DataWarning, IncompatibleError
@@ -185,6 +186,8 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         keeps_name = self.solver != "auto" and self._method in ("auto", run.history.solver)
         self.solver_ = self.solver if keeps_name else run.history.solver
         self._likelihood = solutions[0].likelihood if len(solutions) == 1 else None
+        if self._likelihood is not None:
+            self._hidden_target_means = list_hidden_target_means(has_names=rows.names is not None)
         self._ownership = rows.container.record_ownership(run.run_id)
         self._slice_owner = None  # A fit yields the coefficients of all parties.
 

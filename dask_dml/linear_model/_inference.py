@@ -7,7 +7,7 @@ estimated as the Pearson statistic divided by the residual degrees of freedom.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -17,12 +17,10 @@ from numpy.typing import NDArray
 from scipy import linalg
 from scipy.special import chdtrc, gammaln, ndtr, ndtri, stdtr, stdtrit
 
-from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.display import Printed
-from dask_dml._utils.objects import group_by, shorten_reprs
+from dask_dml._utils.objects import group_by
 from dask_dml._utils.typing import Array
-from dask_dml.core._encoded_features import list_target_means
-from dask_dml.errors import DataWarning, IncompatibleError
+from dask_dml.errors import IncompatibleError
 from dask_dml.linear_model._objective.likelihood import Likelihood
 
 INTERCEPT = "(Intercept)"
@@ -117,8 +115,6 @@ class Summary(Printed):
         note = "Signif. codes: 0 *** 0.001 ** 0.01 * 0.05 . 0.1"
         if n_collinear := int(rows["estimate"].isna().sum()) - len(self.references):
             note = f"{n_collinear} not defined because of collinear columns\n{note}"
-        if caveat := _describe_target_means(rows.index):
-            note = f"{note}\n{caveat}"
         table = {
             "Estimate": rows["estimate"].map("{:.6g}".format),
             "Std. error": rows["std_error"].map("{:.6g}".format),
@@ -142,18 +138,6 @@ class Summary(Printed):
             f"Log-likelihood     {self.log_likelihood:.6g}\n"
             f"AIC, BIC           {self.aic:.6g}, {self.bic:.6g}",
         ]
-
-
-def _describe_target_means(names: Iterable[str]) -> str:
-    """Return a caveat if any of the features are target means, and otherwise ""."""
-    columns = sorted({feature.column for feature in list_target_means(names)})
-    if not columns:
-        return ""
-    return (
-        "The intervals and p-values are not valid beside the target means of "
-        f"{shorten_reprs(columns)}, which were computed from y. For valid ones, use "
-        "TableVectorizer(high_cardinality='one-hot', max_categories=...)"
-    )
 
 
 def _significance_code(p_value: float) -> str:
@@ -205,8 +189,6 @@ def compute_inference_summary(
     """
     if not 0.0 < level < 1.0:
         raise ValueError(f"summary(level=...) must be between 0 and 1, got {level!r}")
-    if caveat := _describe_target_means(columns):
-        warn_at_call_site(caveat, DataWarning)
     estimate, unscaled_covariance = _compute_estimates(likelihood)
     _check_precision(likelihood, estimate, columns)
 

@@ -19,6 +19,8 @@ from dask_dml._partitions.values.targets import TargetKind
 from dask_dml._runtime.supervision import supervised
 from dask_dml._utils.arrays import squeeze_outputs
 from dask_dml._utils.call_site import warn_at_call_site
+from dask_dml._utils.objects import shorten_reprs
+from dask_dml.core._encoded_features import list_averaged_columns
 from dask_dml.core._estimator import Estimator
 from dask_dml.core._scoring import score_predictions
 from dask_dml.errors import DataWarning, IncompatibleError
@@ -145,7 +147,7 @@ class FittedLinearModel(Estimator):
         IncompatibleError
             If standard errors are unavailable because the model is penalized, is not a generalized
             linear model, has not converged, has more than 2,000 coefficients, or was loaded from
-            storage.
+            storage. Also if features are target means, since these were computed from y.
         sklearn.exceptions.NotFittedError
             If called before `fit`.
 
@@ -166,6 +168,13 @@ class FittedLinearModel(Estimator):
                 "PoissonRegressor(alpha=0) or another GLM. A model that was loaded has "
                 "no summary: fit it again. Nor has one whose columns stayed on different workers, "
                 "as those of several parties do, or one with more than 2,000 coefficients"
+            )
+        if averaged := list_averaged_columns(self):
+            raise IncompatibleError(
+                f"{name} has no valid intervals or p-values beside the target means of "
+                f"{shorten_reprs(averaged)}, which were computed from y. Use "
+                "OneHotEncoder, or TableVectorizer(high_cardinality='one-hot', max_categories=...) "
+                "with room for all categories, or drop those columns"
             )
         summary = compute_inference_summary(
             name,
