@@ -85,6 +85,7 @@ _NO_PARTITION = (
     "cross_val_predict only works for partitions: cross_val_predict(cv=...) must put each sample "
     "in exactly one test set"
 )
+_CONVEX_MODULES = ("sklearn.linear_model.", "sklearn.naive_bayes")
 # These search parameters hold the candidate values, which may themselves be estimators.
 _GRIDS = ("param_grid", "param_distributions", "parameters")
 
@@ -483,7 +484,9 @@ class HyperbandSearchCV(_SearchParameters, _SearchMixin, BaseSearchCV):
         Lists of values, or distributions, as in `RandomizedSearchCV`.
     max_iter : int
         The largest ratio between the numbers of training samples in the last and the first step of
-        successive halving.
+        successive halving. In dask-ml it limits the calls of `partial_fit`, which is never called
+        here. So another library's estimator with that method is refused, unless it is in a
+        pipeline. scikit-learn's linear and naive Bayes models only get a warning.
     aggressiveness : float
         Halving factor: each step keeps ``1 / aggressiveness`` of the candidates, and trains them on
         ``aggressiveness`` times as many samples.
@@ -525,7 +528,31 @@ class HyperbandSearchCV(_SearchParameters, _SearchMixin, BaseSearchCV):
         has_several_metrics = isinstance(self.scoring, list | tuple | set | dict)
         if has_several_metrics and not isinstance(self.refit, str):
             raise wrong_argument(self, "refit", "the metric of scoring=... that ranks candidates")
+        self._check_budget()
         return super().fit(X, y, **params)
+
+    def _check_budget(self) -> None:
+        """Catch the calls that dask-ml accepts too, and in which `max_iter` limits training."""
+        estimator = self.estimator
+        if takes_lazy_data(estimator) or not hasattr(estimator, "partial_fit"):
+            return
+        difference = (
+            f"HyperbandSearchCV(max_iter={self.max_iter}) is a ratio of sample sizes, and not "
+            f"dask-ml's limit on calls of partial_fit: each {type(estimator).__name__} runs its "
+            "whole fit"
+        )
+        # These have one optimum, so more training only brings them closer to the same model.
+        is_convex = type(estimator).__module__.startswith(_CONVEX_MODULES)
+        if not is_convex:
+            raise IncompatibleError(
+                f"{difference}. To limit the epochs, use HalvingRandomSearchCV(resource="
+                f"'max_iter', max_resources={self.max_iter}, min_resources=1), with the "
+                "estimator's name for them as the resource. To search by sample sizes, pass "
+                "make_pipeline(estimator), and prefix the parameters with the step's name"
+            )
+        warn_at_call_site(
+            f"{difference}. If you want that, pass make_pipeline(estimator)", UserWarning
+        )
 
     def _get_cv(self) -> Any:
         if self.cv is None:

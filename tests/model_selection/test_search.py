@@ -18,6 +18,8 @@ from joblib import parallel_config
 from scipy.stats import loguniform, randint
 from sklearn.metrics import make_scorer
 from sklearn.model_selection import KFold, ShuffleSplit
+from sklearn.naive_bayes import BernoulliNB
+from sklearn.neural_network import MLPClassifier
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import FunctionTransformer
 from sklearn.tree import DecisionTreeClassifier
@@ -200,6 +202,29 @@ def test_hyperband_gives_the_best_candidates_all_rows(rows):
 def test_hyperband_refuses_arguments_by_which_it_cannot_choose(rows, wrong, message):
     with pytest.raises(ValueError, match=message):
         HyperbandSearchCV(LogisticRegression(), {"C": [0.1, 1.0]}, **wrong).fit(*rows)
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore::sklearn.exceptions.ConvergenceWarning")
+def test_hyperband_refuses_a_budget_of_calls_of_partial_fit(rows):
+    network = MLPClassifier((4,), max_iter=10, random_state=0)
+    alphas = loguniform(1e-6, 1e-3)
+    with pytest.raises(ValueError, match=r"partial_fit.*max_resources=3.*make_pipeline"):
+        HyperbandSearchCV(network, {"alpha": alphas}, max_iter=3).fit(*rows)
+    by_epochs = HalvingRandomSearchCV(
+        network, {"alpha": alphas}, resource="max_iter", max_resources=3, min_resources=1
+    )
+    assert by_epochs.fit(*rows).best_estimator_.n_iter_ == 3
+    by_rows = HyperbandSearchCV(make_pipeline(network), {"mlpclassifier__alpha": alphas}, 3)
+    assert by_rows.fit(*rows).best_estimator_[0].n_iter_ == 10
+
+
+@pytest.mark.slow
+def test_hyperband_warns_that_it_fits_a_convex_model_to_the_end(rows):
+    search = HyperbandSearchCV(BernoulliNB(), {"alpha": loguniform(0.1, 1.0)}, 3)
+    with pytest.warns(UserWarning, match="calls of partial_fit"):
+        search.fit(*rows)
+    assert search.best_estimator_.class_count_.sum() == len(rows[1])
 
 
 DIE = """
