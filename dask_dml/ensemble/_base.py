@@ -352,7 +352,24 @@ class TreeEstimator(RunParameters, Estimator):
         self.n_iter_ = state.n_iter
         self._ensemble = replace(initial, trees=state.trees, baseline=state.baseline)
         self._fitted_link = self._link
+        self._warn_of_capped_depth(state.trees, summary.total.n_rows)
         return TrainedEnsemble(solver, state, binned)
+
+    def _warn_of_capped_depth(self, trees: Trees, n_rows: int) -> None:
+        """Warn if a default number of leaves has ended a tree that `max_depth` lets grow on."""
+        is_default = self.max_leaf_nodes in (type(self).max_leaf_nodes, "auto")
+        if self.max_depth is None or not is_default:
+            return
+        max_leaves = self._count_max_leaves(n_rows)
+        allows_twice_as_many = self.max_depth >= math.log2(2 * max_leaves)
+        n_leaves = np.bincount(trees.tree_of_node[~trees.is_split])
+        if allows_twice_as_many and n_leaves.max() >= max_leaves:
+            warn_at_call_site(
+                f"{type(self).__name__}(max_depth={self.max_depth}): the trees stop at "
+                f"{max_leaves:,} leaves, because of max_leaf_nodes={self.max_leaf_nodes!r}. Pass "
+                "max_leaf_nodes=None to limit only their depth, or another number of leaves",
+                UserWarning,
+            )
 
     def _record_owners(self, rows: Rows, run_id: str) -> None:
         """Remember the parties' columns, and their features if these have stayed with them."""

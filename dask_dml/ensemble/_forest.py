@@ -109,7 +109,7 @@ class BaseForest(TreeEstimator):
     oob_score_ : float
         Out-of-bag accuracy or R2, where each training sample is predicted only by the trees that
         did not see it. It is not weighted. It is cheap and therefore always computed, and is NaN if
-        ``bootstrap`` is False.
+        ``bootstrap`` is False, or after a warm start on other rows.
 
     References
     ----------
@@ -179,9 +179,18 @@ class BaseForest(TreeEstimator):
         trees = training.state.trees
         trees = replace(trees, values=trees.values / self.n_estimators)
         self._ensemble = replace(self._ensemble, trees=trees)
-        self._check_warm_start_rows(training)
+        has_other_rows = is_warm_start and self._has_other_rows(training)
+        if has_other_rows and self.oob_score:
+            raise DataError(
+                f"{type(self).__name__}(warm_start=True) got other rows than before, or another "
+                "order, so it cannot tell which are out of bag for the earlier trees: set "
+                "oob_score=False and evaluate on a test set, or set warm_start=False"
+            )
         self._oob_loss, r2 = training.state.sums.tolist()
         self.oob_score_ = 1.0 - self._oob_loss if is_classifier(self) else r2
+        if has_other_rows:
+            self._oob_loss = math.inf  # No later warm start matches this either.
+            self.oob_score_ = math.nan
         self.__dict__.pop(self._oob_name, None)  # out-of-bag predictions of an earlier fit
         if self.oob_score:
             self._keep_out_of_bag_predictions(training)
@@ -319,20 +328,14 @@ class BaseForest(TreeEstimator):
             y_pred = self.classes_[y_pred.argmax(axis=1)]
         return float(self.oob_score(y[has_votes], y_pred[has_votes]))
 
-    def _check_warm_start_rows(self, training: TrainedEnsemble) -> None:
-        """Warn if the earlier trees had other rows, which shows in their out-of-bag loss."""
+    def _has_other_rows(self, training: TrainedEnsemble) -> bool:
+        """Whether the earlier trees had other rows, which shows in their out-of-bag loss."""
         assert isinstance(training.solver, ForestSolver)
         sums = training.solver.initial_sums
-        if not (self.warm_start and self.oob_score) or sums is None:
-            return
-        # `_oob_loss` is still that of the previous fit. In a first fit it is NaN, and never warns.
-        if abs(sums.mean_loss - self._oob_loss) > _LOSS_RTOL * self._oob_loss:
-            warn_at_call_site(
-                f"{type(self).__name__}(warm_start=True) got other rows than before, or another "
-                "order, so the out-of-bag results may include rows that the earlier trees were "
-                "trained on: evaluate on a test set, or set warm_start=False",
-                DataWarning,
-            )
+        # `_oob_loss` is still that of the previous fit, or NaN if that is unknown.
+        if sums is None or math.isnan(self._oob_loss):
+            return False
+        return not math.isclose(sums.mean_loss, self._oob_loss, rel_tol=_LOSS_RTOL)
 
     def _check_bootstrap(self, training: TrainedEnsemble) -> None:
         """Warn if a few samples have so much weight that the others are hardly ever drawn."""

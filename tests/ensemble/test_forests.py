@@ -268,11 +268,16 @@ def test_a_warm_start_warns_about_values_outside_its_bins():
         model.set_params(n_estimators=5).fit(other, other["day"])
 
 
-def test_out_of_bag_results_of_a_warm_start_on_other_rows_get_a_warning():
+def test_out_of_bag_results_of_a_warm_start_on_other_rows_are_refused():
     rng = np.random.default_rng(0)
     X = rng.normal(size=(100, 2))
     y = rng.normal(size=100)
     model = RandomForestRegressor(25, warm_start=True, oob_score=True).fit(X, y)
     model.set_params(n_estimators=27).fit(X, y)
-    with pytest.warns(UserWarning, match="other rows than before"):
+    with pytest.raises(ValueError, match=r"other rows than before.*oob_score=False"):
         model.set_params(n_estimators=30).fit(X[::-1], y[::-1])
+    for n_estimators in (30, 31):
+        model.set_params(oob_score=False, n_estimators=n_estimators).fit(X[::-1], y[::-1])
+        assert np.isnan(model.oob_score_)
+    assert model.score(X, y) > 0.5
+    assert model.set_params(warm_start=False).fit(X, y).oob_score_ < 0.1

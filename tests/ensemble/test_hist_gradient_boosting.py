@@ -249,3 +249,16 @@ def test_the_last_stage_has_the_scores_of_the_model(n_classes):
     model = HistGradientBoostingClassifier(max_iter=3).fit(X, np.arange(300) % n_classes)
     *_, last = model.staged_decision_function(X)
     np.testing.assert_allclose(last, model.decision_function(X))
+
+
+@pytest.mark.slow
+def test_a_depth_that_the_default_number_of_leaves_caps_gets_a_warning():
+    X = np.random.default_rng(0).uniform(-1, 1, size=(3_000, 2))
+    y = np.sin(4 * X[:, 0] + 3 * X[:, 1])
+    model = HistGradientBoostingRegressor(max_depth=10, max_iter=2, learning_rate=1.0)
+    with pytest.warns(UserWarning, match="stop at 31 leaves.*max_leaf_nodes=None"):
+        capped_score = model.fit(X, y).score(X, y)
+    model.fit(X[:300], y[:300])  # These rows cannot fill 31 leaves.
+    model.set_params(max_depth=5).fit(X, y)
+    model.set_params(max_depth=10, max_leaf_nodes=20).fit(X, y)
+    assert model.set_params(max_leaf_nodes=None).fit(X, y).score(X, y) > capped_score
