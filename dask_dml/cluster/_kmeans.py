@@ -266,11 +266,6 @@ class KMeans(
             check_scalar(self.n_init, "KMeans(n_init=...)", Integral, min_val=1)
         if isinstance(self.init, str | None):
             check_choice(self, "init", "k-means||", "k-means++", "random")
-        if self.algorithm == "elkan" and self.n_clusters == 1:
-            warn_at_call_site(
-                "algorithm='elkan' doesn't make sense for a single cluster: leave algorithm out",
-                RuntimeWarning,
-            )
 
     def _make_solver(self, is_pinned: bool, summary: DataSummary) -> Solver[Any]:
         """Return Lloyd's algorithm, preceded by a seeding solver unless the centers are given.
