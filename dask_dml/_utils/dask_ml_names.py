@@ -55,7 +55,11 @@ _ARGUMENTS: dict[str, _Arguments] = {
     # dask-ml calls it SuccessiveHalvingSearchCV, which is an alias here.
     "HalvingRandomSearchCV": {
         "aggressiveness": _Refused("use factor", unless=(3,)),
-        "max_iter": _Refused("use max_resources, which counts rows", unless=(None,)),
+        "max_iter": _Refused(
+            "partial_fit is not called; use max_resources, which counts rows, or epochs with "
+            "resource='max_iter'",
+            unless=(None,),
+        ),
         "n_initial_iter": _Refused(
             "min_resources is the number of rows that candidates begin with", unless=(None,)
         ),

@@ -24,6 +24,7 @@ from dask_dml._partitions.values.dtypes import category_name, factorize
 from dask_dml._partitions.values.parse_warnings import MIN_NAMED_ROWS
 from dask_dml._utils.arrays import locate_largest
 from dask_dml._utils.typing import Array
+from dask_dml.core._encoded_features import list_averaged_columns
 from dask_dml.errors import IncompatibleError
 from dask_dml.inspection._error_analysis import RARE_SHARE
 from dask_dml.inspection._evaluation_pass import (
@@ -452,14 +453,16 @@ def _make_replicates(
     If the covariance of the coefficients is known, the copies have random coefficients drawn with
     that covariance. Otherwise they are bootstrap fits.
 
-    There are none for trees, calibrated models and transformed targets, or if too few bootstrap
-    fits succeed.
+    There are none for trees, calibrated models, transformed targets and target means, or if too few
+    bootstrap fits succeed.
     """
     last = steps.last
     # A meta-estimator may hold a frozen model, or cross-validate, which duplicate rows would spoil.
     is_meta_estimator = len(list(iter_layers(last))) > 1
     if is_meta_estimator or hasattr(last, "feature_importances_"):  # Trees have this attribute.
         return _Replicates()
+    if list_averaged_columns(last):
+        return _Replicates()  # Target means come from y, so intervals would be too narrow.
     if drawn := _draw_coefficients(last):
         return _Replicates(drawn, caption="two standard errors")
     return _bootstrap(steps, sample, n_fitted)

@@ -10,12 +10,12 @@ from functools import partial
 import dask.array as da
 import numpy as np
 import pytest
-from sklearn.exceptions import ConvergenceWarning
 from support.simulation.executor import Machines
 from support.tiers import soak
 
 import dask_dml as dml
 from dask_dml.ensemble import HistGradientBoostingClassifier
+from dask_dml.errors import DataError
 from dask_dml.linear_model import LogisticRegression, SGDClassifier, SGDRegressor
 
 TROUBLES = {
@@ -72,7 +72,7 @@ def test_a_lost_worker_is_named_even_if_it_has_cost_no_time():
 def test_stochastic_steps_that_are_too_long_are_named(seed):
     X = np.eye(2)[[0, 1] * 500]
     y = [0, 1] * 500
-    model = SGDClassifier("log_loss", learning_rate="constant", eta0=1e3, max_iter=3, tol=None)
+    model = SGDClassifier("log_loss", learning_rate="constant", eta0=1e2, max_iter=3, tol=None)
     rng = np.random.default_rng(seed)
     noisy = X + rng.normal(size=X.shape)
     assert [finding.cause for finding in model.fit(noisy, y).diagnose()] == [
@@ -81,9 +81,9 @@ def test_stochastic_steps_that_are_too_long_are_named(seed):
     assert not model.set_params(eta0=1e-2).fit(noisy, y).diagnose()
 
 
-def test_a_regressor_whose_steps_are_too_long_warns():
+def test_a_regressor_whose_steps_are_too_long_raises():
     X = np.random.default_rng(0).normal(size=(200, 2)) * [1.0, 1e6]
-    with pytest.warns(ConvergenceWarning, match=r"steps that are too long.* Scale the features"):
+    with pytest.raises(DataError, match=r"has diverged.* Scale the features"):
         SGDRegressor().fit(X, X[:, 0])
 
 

@@ -16,6 +16,7 @@ SCRIPTS = sorted({*Path(__file__).parent.glob("*.py")} - {Path(__file__)})
 @pytest.mark.parametrize("script", SCRIPTS, ids=lambda script: script.stem)
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:OrdinalEncoder encodes all columns")  # unlike dask-ml's
+@pytest.mark.filterwarnings("ignore:HyperbandSearchCV.*partial_fit")  # also unlike dask-ml's
 # Whether scikit-learn's own SGD converges depends on the candidate that a search draws.
 @pytest.mark.filterwarnings(
     "ignore:Maximum number of it::sklearn.linear_model._stochastic_gradient"

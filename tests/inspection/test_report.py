@@ -112,6 +112,17 @@ def test_columns_that_matter_come_first_with_effects_in_their_own_units(table, p
     assert "6 bootstrap fits" in drivers["spread"]
 
 
+@pytest.mark.slow
+def test_a_model_behind_target_means_has_no_intervals(table, report):
+    shop = np.arange(N) % (N // 5)
+    X = table[["km"]].assign(shop=[f"s{number}" for number in shop])
+    y = table["km"] + shop % 7
+    model = make_pipeline(TableVectorizer(), LinearRegression()).fit(X, y)
+    drivers = report(model, X, y)["results"]["drivers"]
+    assert drivers["effects"]
+    assert not drivers["spread"]
+
+
 def test_a_model_without_a_penalty_has_its_standard_errors(table, report):
     X = table[["km", "noise"]]
     y = table["km"] * 2.0 + table["noise"]

@@ -152,12 +152,12 @@ def test_a_column_transformer_routes_lazy_weights(wrap):
         assert_allclose(encode(dd.from_pandas(table, npartitions=3)), encode(table), atol=1e-6)
 
 
-def test_a_classifier_warns_of_averaged_class_numbers():
+def test_a_classifier_refuses_averaged_class_numbers():
     classes = pd.qcut(Y, 11, labels=False)
-    with pytest.warns(DataWarning, match="(?s)target_type='multiclass'.*'shop'"):
+    with pytest.raises(ValueError, match=r"'shop'.*target_type='multiclass'"):
         make_pipeline(TableVectorizer(), LogisticRegression()).fit(X, classes)
     vectorizer = TableVectorizer(target_type="multiclass", min_frequency=50)
-    make_pipeline(vectorizer, LogisticRegression()).fit(X, classes)
+    assert make_pipeline(vectorizer, LogisticRegression()).fit(X, classes).score(X, classes) > 0.15
 
 
 def test_trees_warn_of_one_hot_features():
@@ -169,7 +169,7 @@ def test_trees_warn_of_one_hot_features():
 def test_a_summary_says_how_to_get_valid_intervals():
     table = X.assign(x=EFFECT + 0.5 * X["x"])  # It has no effect of its own.
     model = make_pipeline(TableVectorizer(), LinearRegression())
-    with pytest.warns(DataWarning, match="not valid.*shop.*'one-hot'"):
-        assert "not valid" in str(model.fit(table, Y)[-1].summary())
+    with pytest.raises(ValueError, match=r"target means of 'shop'.*'one-hot'"):
+        model.fit(table, Y)[-1].summary()
     model.set_params(tablevectorizer__high_cardinality="one-hot")
     assert model.fit(table, Y)[-1].summary().coefficients["p_value"]["x"] > 0.01

@@ -26,7 +26,9 @@ def squared(theta, X, y, sample_weight=1.0):
 FITS = {
     "fit": SGDRegressor(shuffle=False, max_iter=1, tol=None).fit,
     "partial_fit": lambda *rows, **weight: SGDRegressor().partial_fit(*rows, **weight),
-    "Minimizer": Minimizer(squared, np.zeros(3), solver="sgd", shuffle=False, tol=0.1).fit,
+    "Minimizer": Minimizer(
+        squared, np.zeros(3), solver="sgd", shuffle=False, tol=0.1, learning_rate=0.05
+    ).fit,
 }
 
 
