@@ -8,10 +8,12 @@ they are imported on first use.
 from __future__ import annotations
 
 import inspect
+import sys
 import traceback
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from copy import copy
+from traceback import walk_stack
 from typing import Any, TypeVar
 
 import sklearn
@@ -274,6 +276,12 @@ def fit_and_score(
         from sklearn.model_selection._validation import _fit_and_score
 
     return dict(_fit_and_score(estimator, X, y, **options))
+
+
+def is_cross_validating() -> bool:
+    """Whether scikit-learn is fitting or scoring a fold in this thread. Only the stack tells."""
+    modules = (frame.f_globals.get("__name__") for frame, _ in walk_stack(sys._getframe(1)))
+    return "sklearn.model_selection._validation" in modules
 
 
 def score_fitted(

@@ -21,6 +21,7 @@ from dask_dml._utils.pipelines import (
     is_parallel_post_fit,
     list_first_steps,
     searches_cubes,
+    walk_steps,
 )
 
 _THRESHOLD_CLASSIFIERS = (FixedThresholdClassifier, TunedThresholdClassifierCV)
@@ -133,14 +134,19 @@ def check_whole_frame(model: BaseEstimator, X: object) -> None:
         read_like_training(step, X)  # Only its check is needed, not its result.
 
 
-def skip_batch_checks(copied_step: BaseEstimator) -> None:
-    """Make a step that checks raw rows accept a column that is unusable in all rows that it sees.
+def skip_batch_checks(own_copy: BaseEstimator) -> None:
+    """Make the steps that check raw rows accept a column that is unusable in all that they see.
 
-    That is normal in one partition of sorted rows, or when partial dependence sets a column to a
-    constant.
+    That is normal in a partition of sorted rows, in a fold, or when partial dependence sets a
+    column to a constant.
     """
-    if is_vectorizer(copied_step) or get_raw_columns(copied_step) is not None:
-        copied_step._sees_partitions = True
+    for step in walk_steps(own_copy):
+        _skip_own_checks(step)
+
+
+def _skip_own_checks(step: BaseEstimator) -> None:
+    if is_vectorizer(step) or get_raw_columns(step) is not None:
+        step._sees_parts = True
 
 
 def is_vectorizer(step: BaseEstimator) -> bool:
@@ -169,5 +175,5 @@ def copy_for_blocks(model: Any) -> Any:
         "runtime": Runtime(client="local"),
     }
     attributes.update({name: value for name, value in resets.items() if name in attributes})
-    skip_batch_checks(copied)
+    _skip_own_checks(copied)
     return copied

@@ -33,7 +33,6 @@ from dask_dml._inputs.rows import open_rows
 from dask_dml._partitions.collections.indexing import count_samples, take
 from dask_dml._partitions.collections.selection import RowSet, Selection, Split, identify_split
 from dask_dml._runtime.fit_identity import identify_fit
-from dask_dml._tables.encoding.schema import within_fold
 from dask_dml.linear_model._penalty_search import get_penalty_parameters
 from dask_dml.metrics._scorer import adapt_to_lazy_data, is_standard_scorer
 
@@ -101,23 +100,18 @@ class CandidateFit:
         train, test = self.split
         options = self.options | {"train": train, "test": test, "scorer": self.scorer}
         if not isinstance(train, Selection):
-            return self._fit_and_score(self.X, self.y, options)
+            return fit_and_score(self.estimator, self.X, self.y, **options)
         n_rows = sum(train.row_chunks)
         wrap = partial(_SplitInput, self.split, n_rows)
         options |= {"train": [0], "test": [1]}
         for name in ("fit_params", "score_params"):
             options[name] = map_metadata(wrap, self.options[name], n_rows)
-        return self._fit_and_score(wrap(self.X), wrap(self.y), options)
-
-    def _fit_and_score(self, X: Any, y: Any, options: Mapping[str, Any]) -> dict[str, Any]:
-        with within_fold():
-            return fit_and_score(self.estimator, X, y, **options)
+        return fit_and_score(self.estimator, wrap(self.X), wrap(self.y), **options)
 
     def score(self, model: BaseEstimator, X: Any, y: Any, params: Mapping[str, Any]) -> Any:
         """Score a fitted model as the search would. ``params`` are the scorer's metadata."""
         error_score = self.options["error_score"]
-        with within_fold():
-            return score_fitted(model, X, y, self.scorer, params, error_score)
+        return score_fitted(model, X, y, scorer=self.scorer, params=params, error_score=error_score)
 
     def with_seeds(self) -> CandidateFit:
         """Return a copy in which scikit-learn's estimators get seeds from the global generator.

@@ -34,6 +34,7 @@ from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml.errors import DataError, DataWarning, IncompatibleError
 from dask_dml.metrics._evaluate import evaluate_outputs, flatten_labels
 from dask_dml.metrics._labels import Label, check_pos_label, is_known_class
+from dask_dml.metrics._nested_models import skip_batch_checks
 from dask_dml.metrics._outputs import describe_outputs
 from dask_dml.model_selection._candidate_fits import as_row_set
 from dask_dml.model_selection._lazy_folds import count_classes
@@ -312,6 +313,7 @@ def _fit_and_evaluate(
     started_s = time.perf_counter()
     model.fit(*train)
     fit_s = time.perf_counter() - started_s
+    skip_batch_checks(model)
     # The positive class is the same for all models, whatever their thresholds refer to.
     outputs = describe_outputs(model).with_positive(pos_label)
     metrics = evaluate_outputs(model, *test, outputs=outputs)

@@ -63,7 +63,8 @@ from dask_dml._utils.param_validation import (
 )
 from dask_dml._utils.pipelines import searches_cubes
 from dask_dml.core._estimator import draw_seed
-from dask_dml.errors import IncompatibleError
+from dask_dml.errors import DataError, IncompatibleError
+from dask_dml.metrics._nested_models import skip_batch_checks
 from dask_dml.metrics._scorer import (
     adapt_to_lazy_data,
     check_party_scoring,
@@ -274,6 +275,14 @@ class _SearchMixin(FitsNearWorkers):
                 self.cv = given_cv
                 self.scoring = given_scoring
                 vars(self).pop("_checked_cv_orig", None)  # Lazy folds refer to the data.
+        if np.isnan(getattr(self, "best_score_", 0.0)):  # scikit-learn has chosen the first.
+            vars(self).pop("best_estimator_", None)
+            raise DataError(
+                "no candidate has a score on all folds, so none is the best: pass "
+                "error_score='raise' to see why. For labels other than 0 and 1, a scorer needs "
+                "the positive class, as in make_scorer(f1_score, pos_label=...). A metric such as "
+                "roc_auc needs all classes in each fold"
+            )
 
     def _get_cv(self) -> Any:
         return self.cv
@@ -749,6 +758,7 @@ def _predict_lazy_folds(
         classes = np.unique(compute_columns(y=y)["y"])
     parts = []
     for fitted, test in zip(results["estimator"], test_sets, strict=True):
+        skip_batch_checks(fitted)
         part = container_of(getattr(fitted, method)(take(X, test))).load()
         part = part if scipy.sparse.issparse(part) else np.asarray(part)
         if classes is not None and len(fitted.classes_) < len(classes):

@@ -13,7 +13,7 @@ import numpy as np
 import pandas as pd
 from numpy.typing import NDArray
 from pandas.api.types import is_list_like
-from sklearn.base import BaseEstimator
+from sklearn.base import BaseEstimator, is_classifier
 from sklearn.utils import Tags
 from sklearn.utils.validation import (
     check_array,
@@ -105,6 +105,7 @@ from dask_dml._utils.param_validation import (
     with_parameters,
     wrong_argument,
 )
+from dask_dml._utils.pipelines import list_running_steps
 from dask_dml.errors import DataError, IncompatibleError
 
 _SCALARS = (str, float, int, bool)  # For these, `is_list_like` is slow and not needed.
@@ -175,7 +176,8 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         ``max_categories`` most frequent. Without a target, "target" falls back to frequencies.
         Only "target" lets words and whole numbers get target means by default.
     target_type : {"auto", "binary", "multiclass", "continuous"}, default "auto"
-        As in `TargetEncoder`, except that "auto" takes over 10 distinct integers as continuous.
+        As in `TargetEncoder`, except that "auto" takes over 10 distinct integers as continuous,
+        unless its pipeline ends in a classifier.
     fold_by : str, int or None, default "auto"
         Which rows share a fold for the target means. A column of dates keeps weeks together, and
         any other column its groups. None says that all rows are independent, even identical ones.
@@ -647,12 +649,19 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
             min_categories=max(2 * int(self.max_categories), SummaryOptions.min_categories),
             n_groups=N_FOLDS,
             folds=guess_folds(source, self._fold_by, self._list_columns("drop")),
-            max_classes=_MAX_CLASSES[self.target_type],
+            max_classes=self._choose_max_classes(),
             samples_rows=self.interactions,
             texts=self._list_columns("words"),
             possible_texts=frozenset(undecided if self.text == "words" else ()),
             possible_ids=frozenset(undecided),
         )
+
+    def _choose_max_classes(self) -> int:
+        """Return up to how many whole numbers in y are classes."""
+        feeds_classifier = any(map(is_classifier, list_running_steps()[-1:]))
+        if self.target_type == "auto" and feeds_classifier:
+            return _MAX_CLASSES["multiclass"]
+        return _MAX_CLASSES[self.target_type]
 
     def _summarizer(self, table: LazyInput) -> Summarizer:
         """Return the function that summarizes one partition.

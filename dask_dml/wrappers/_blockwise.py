@@ -66,7 +66,7 @@ from dask_dml._runtime.supervision import supervised
 from dask_dml._tables.encoding.encoders import NamedBlock
 from dask_dml._tables.readers.read_frame import are_table_files, open_for_model
 from dask_dml._utils.param_validation import no_effect, with_parameters
-from dask_dml._utils.pipelines import check_can_predict, get_wrapped, walk_steps
+from dask_dml._utils.pipelines import check_can_predict, get_wrapped
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.metrics._nested_models import check_whole_frame, skip_batch_checks
 from dask_dml.metrics._scorer import adapt_to_lazy_data, resolve_scoring, uses_only_predictions
@@ -280,8 +280,7 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
         if rows.container.table is not None:
             check_whole_frame(model, rows.X)
             model = deepcopy(model)
-            for step in walk_steps(model):
-                skip_batch_checks(step)
+            skip_batch_checks(model)
         return self._map_lazily(
             model, method, rows, names=self._block_names(X), keeps_index=not _are_files(X)
         )

@@ -16,7 +16,7 @@ import sklearn.model_selection as theirs
 from dask import delayed
 from joblib import parallel_config
 from scipy.stats import loguniform, randint
-from sklearn.metrics import make_scorer
+from sklearn.metrics import f1_score, make_scorer
 from sklearn.model_selection import KFold, ShuffleSplit
 from sklearn.naive_bayes import BernoulliNB
 from sklearn.neural_network import MLPClassifier
@@ -377,3 +377,14 @@ def test_a_search_takes_a_penalty_for_each_target():
     reference = theirs.GridSearchCV(sk.Ridge(), grid)
     expected = reference.fit(features, targets).cv_results_["mean_test_score"]
     np.testing.assert_allclose(ours.cv_results_["mean_test_score"], expected, atol=1e-6)
+
+
+@pytest.mark.filterwarnings("ignore:Scoring failed", "ignore:One or more of the test scores")
+def test_a_search_without_any_score_chooses_nothing():
+    rows = np.random.default_rng(0).normal(size=(60, 2))
+    answers = np.where(rows[:, 0] > 0, "yes", "no")
+    search = GridSearchCV(LogisticRegression(), {"C": [1e-9, 1.0]}, scoring="f1", cv=2)
+    with pytest.raises(DataError, match=r"no candidate has a score.*pos_label"):
+        search.fit(rows, answers)
+    search.set_params(scoring=make_scorer(f1_score, pos_label="yes")).fit(rows, answers)
+    assert search.best_params_ == {"C": 1.0}

@@ -14,6 +14,7 @@ from dask_dml.compose import make_column_transformer
 from dask_dml.ensemble import HistGradientBoostingRegressor
 from dask_dml.errors import DataError, DataWarning, PerformanceWarning
 from dask_dml.linear_model import LinearRegression, LogisticRegression, Ridge
+from dask_dml.model_selection import GridSearchCV
 from dask_dml.preprocessing import StandardScaler, TableVectorizer
 
 RNG = np.random.default_rng(0)
@@ -152,12 +153,22 @@ def test_a_column_transformer_routes_lazy_weights(wrap):
         assert_allclose(encode(dd.from_pandas(table, npartitions=3)), encode(table), atol=1e-6)
 
 
-def test_a_classifier_refuses_averaged_class_numbers():
+def test_class_numbers_are_not_averaged():
     classes = pd.qcut(Y, 11, labels=False)
+    vectorizer = TableVectorizer(min_frequency=50)
     with pytest.raises(ValueError, match=r"'shop'.*target_type='multiclass'"):
-        make_pipeline(TableVectorizer(), LogisticRegression()).fit(X, classes)
-    vectorizer = TableVectorizer(target_type="multiclass", min_frequency=50)
-    assert make_pipeline(vectorizer, LogisticRegression()).fit(X, classes).score(X, classes) > 0.15
+        LogisticRegression().fit(vectorizer.fit_transform(X, classes), classes)
+    model = make_pipeline(vectorizer, LogisticRegression()).fit(X, classes)
+    assert model.score(X, classes) > 0.15
+    told = TableVectorizer(target_type="multiclass", min_frequency=50).fit_transform(X, classes)
+    assert_allclose(LogisticRegression().fit(told, classes).coef_, model[-1].coef_)
+
+
+@pytest.mark.exhaustive
+def test_a_search_takes_class_numbers_for_classes():
+    model = make_pipeline(TableVectorizer(min_frequency=50), LogisticRegression())
+    search = GridSearchCV(model, {"logisticregression__C": [0.1, 1.0]}, cv=2)
+    assert search.fit(X, pd.qcut(Y, 11, labels=False)).best_score_ > 0.12
 
 
 def test_trees_warn_of_one_hot_features():

@@ -11,8 +11,6 @@ import math
 import re
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager
-from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import partial
@@ -24,6 +22,7 @@ import numpy as np
 import pandas as pd
 from dask.delayed import delayed
 
+from dask_dml._compat.sklearn import is_cross_validating
 from dask_dml._numerics.matrix.categorical import coded_row_nbytes
 from dask_dml._partitions.collections.base_dataset import BaseDataset
 from dask_dml._partitions.collections.compute import compute_tasks, snapshot_function
@@ -64,7 +63,6 @@ from dask_dml._tables.encoding.encoders import (
 )
 from dask_dml._tables.encoding.select_encoder import EncoderChoice
 from dask_dml._tables.encoding.summaries import ColumnSummary, TableSummary
-from dask_dml._utils.context import set_within
 from dask_dml._utils.objects import shorten_text
 from dask_dml._utils.resources import release_arrow_memory
 from dask_dml.errors import DataError
@@ -84,8 +82,6 @@ _FIRST_ROWS = 1_000
 # The key in `DataFrame.attrs` under which a partition stores (its index, the number of partitions).
 _POSITION_KEY = "dml-partition"
 _MARKS = {".": "a decimal point", ",": "a decimal comma"}
-
-_is_in_fold: ContextVar[bool] = ContextVar("is_in_fold", default=False)
 
 # The number of rows of a partition, and the fields of a `_ColumnFinding` for some of its columns.
 _Inspected: TypeAlias = tuple[int, Mapping[str, Any]]
@@ -308,13 +304,8 @@ class BatchCheck:
 
 
 def is_partial(step: object) -> bool:
-    """Whether a fitted step sees only a fold, or a partition; see `skip_batch_checks`."""
-    return _is_in_fold.get() or "_sees_partitions" in vars(step)
-
-
-def within_fold() -> AbstractContextManager[None]:
-    """In this context, accept unusable columns, such as the group that a fold has held out."""
-    return set_within(_is_in_fold, True)
+    """Whether a fitted step sees only a partition, or a fold, which may hold out whole groups."""
+    return "_sees_parts" in vars(step) or is_cross_validating()
 
 
 def _group_by_column(parts: Sequence[_Inspected]) -> dict[str, list[_ColumnFinding]]:

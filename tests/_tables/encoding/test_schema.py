@@ -10,6 +10,7 @@ import dask.dataframe as dd
 import numpy as np
 import pandas as pd
 import pytest
+import sklearn.model_selection
 from sklearn.linear_model import LinearRegression
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import MaxAbsScaler
@@ -21,7 +22,7 @@ from dask_dml.errors import DataError
 from dask_dml.inspection._evaluation_pass import run_test_pass
 from dask_dml.linear_model import Ridge
 from dask_dml.metrics import evaluate
-from dask_dml.model_selection import GridSearchCV, GroupKFold, cross_val_score
+from dask_dml.model_selection import GridSearchCV, GroupKFold, cross_val_predict, cross_val_score
 from dask_dml.preprocessing import OneHotEncoder, StandardScaler, TableVectorizer
 from dask_dml.wrappers import ParallelPostFit
 
@@ -293,8 +294,13 @@ def test_a_fold_may_hold_out_whole_categories(plans, n_partitions):
     table = dd.from_pandas(table, n_partitions) if n_partitions else table
     X = table[["plan", "age"]]
     model = make_pipeline(TableVectorizer(), Ridge())
-    scores = cross_val_score(model, X, X["age"], cv=GroupKFold(3), groups=X["plan"])
-    assert min(scores) > 0.99
+    folds = {"cv": GroupKFold(3), "groups": X["plan"]}
+    assert min(cross_val_score(model, X, X["age"], **folds)) > 0.99
+    predicted = cross_val_predict(model, X, X["age"], **folds)
+    np.testing.assert_allclose(predicted, plans["age"], atol=1.0)
+    assert dml.compare_models({"ridge": model}, X, X["age"], **folds).loc["ridge", "r2"] > 0.99
+    if not n_partitions:
+        assert min(sklearn.model_selection.cross_val_score(model, X, X["age"], **folds)) > 0.99
     search = GridSearchCV(model, {"ridge__alpha": [0.1, 1.0]}, cv=GroupKFold(3))
     assert search.fit(X, X["age"], groups=X["plan"]).best_score_ > 0.99
 
