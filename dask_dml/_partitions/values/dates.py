@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import timezone, tzinfo
+from datetime import date, timezone, tzinfo
 from typing import TypeAlias
 from zoneinfo import ZoneInfo
 
@@ -48,6 +48,10 @@ _MARGIN_GAPS = 3
 _SHORT_REACH = 0.25
 _MIN_REACH_DAYS = 31
 _DAY_US = 86_400e6
+# `strptime` reads a year of two digits as one of the hundred that begin with this year.
+POSIX_FIRST_YEAR = 1969
+# Due dates and expiry dates commonly lie up to this many years ahead.
+_NEAR_FUTURE_YEARS = 10
 
 
 def as_days(times: Times) -> Days:
@@ -76,6 +80,64 @@ def years_of(days: Days) -> NDArray[np.int64]:
 def count_months(days: Days) -> NDArray[np.int64]:
     """Return the whole months since 1970, given a finite number of days since then."""
     return np.floor(days).astype("M8[D]").astype("M8[M]").astype(np.int64)
+
+
+def are_month_starts(days: Days) -> bool:
+    """Whether dates are the first days of months, at nearly regular steps over several years."""
+    distinct = np.unique(days[~np.isnan(days)])
+    months = count_months(distinct)
+    starts = months.astype("M8[M]").astype("M8[D]").astype(np.int64)
+    if np.any(distinct != starts) or len(np.unique(months // 12)) < 2:
+        return False
+    steps = np.diff(months)
+    return bool(steps.mean() <= 1.5 * steps.min())
+
+
+def surround_years(earliest: int, latest: int) -> int | None:
+    """Return the first of a hundred years that include these, or None if they are too far apart.
+
+    Two thirds of the spare years come first, since dates reach further back than ahead.
+    """
+    n_spare = 99 - (latest - earliest)
+    return earliest - 2 * n_spare // 3 if n_spare >= 0 else None
+
+
+def infer_first_year(times: Times) -> int | None:
+    """Return the first of the hundred years that years of two digits stand for, or None if unclear.
+
+    ``times`` are distinct, and were parsed from `POSIX_FIRST_YEAR` on. Today's date decides only
+    whether the result is None.
+    """
+    years = time_parts(times)["year"]
+    digits = np.unique(years % 100)
+    # As in 24/03/15, the last number may be the day.
+    if set(range(1, 29)) <= set(digits.tolist()) <= set(range(1, 32)):
+        return None
+    as_parsed = surround_years(int(years.min()), int(years.max()))
+    n_far_ahead = np.count_nonzero(years > date.today().year + _NEAR_FUTURE_YEARS)
+    if n_far_ahead == 0:
+        return as_parsed
+
+    # On a dial of a hundred years, the dates begin after the widest gap.
+    gaps = np.diff(digits, prepend=digits[-1] - 100)
+    widest = int(gaps.argmax())
+    earliest = 1900 + int(digits[widest])
+    latest = earliest + 100 - int(gaps[widest])
+    is_gap_clear = gaps[widest] >= max(10, 2 * np.delete(gaps, widest).max(initial=0))
+    # Other periods may as well lie a century later: 30 to 60 suits both births and maturities.
+    if is_gap_clear and earliest >= 1930 and latest >= 1980:
+        return surround_years(earliest, latest)
+    return as_parsed if n_far_ahead == 1 < len(times) else None  # One stray date is no reason.
+
+
+def move_to_century(times: Times, first_year: int | None) -> Times:
+    """Move times by whole centuries to the hundred years from ``first_year``; None gives NaT."""
+    if first_year is None:
+        return np.full_like(times, "NaT")
+    months = times.astype("M8[M]")
+    n_centuries = (time_parts(times)["year"] - first_year) // 100
+    moved_months = months - (1_200 * n_centuries).astype("m8[M]")
+    return np.asarray(moved_months + (times - months))
 
 
 @dataclass(frozen=True)

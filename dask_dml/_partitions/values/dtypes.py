@@ -26,7 +26,7 @@ from numpy.typing import DTypeLike, NDArray
 from dask_dml._compat.pandas import column_arrays
 from dask_dml._numerics.matrix.operations import Csr, as_dense
 from dask_dml._partitions.values import parse_text
-from dask_dml._partitions.values.dates import Times
+from dask_dml._partitions.values.dates import POSIX_FIRST_YEAR, Times
 from dask_dml._partitions.values.parse_text import BOOLEANS, ISO, NumberFormat, encode_text
 from dask_dml._utils.objects import get_library
 from dask_dml.errors import DataError
@@ -821,15 +821,17 @@ def is_missing_value(value: object) -> bool:
     return value is None or value is pd.NA or value is pd.NaT or is_nan
 
 
-def read_times(column: Column, zone: str | None, form: str = ISO) -> Times:
+def read_times(
+    column: Column, zone: str | None, form: str = ISO, first_year: int | None = POSIX_FIRST_YEAR
+) -> Times:
     """Read a column as local times in ``zone``, in microseconds. Invalid values become NaT.
 
     Naive times are kept as they are. Timezone-aware times are converted to ``zone``, or to UTC if
     it is None. Text may be in ISO 8601, in the column's format ``form``, such as "%d.%m.%Y", or in
-    any format in which day and month are unambiguous.
+    any format in which day and month are unambiguous. For ``first_year``, see `parse_times`.
     """
     if isinstance(column, list):
-        return np.array([_read_time(value, zone, form) for value in column], "M8[us]")
+        return np.array([_read_time(value, zone, form, first_year) for value in column], "M8[us]")
 
     series = plain_column(column)
     times: Times = np.full(len(series), "NaT", "M8[us]")
@@ -842,24 +844,26 @@ def read_times(column: Column, zone: str | None, form: str = ISO) -> Times:
 
     # Text is parsed in bulk, which may reveal its format.
     if series.dtype != np.dtype(object) or type_of(series) == "text":
-        times, form = _read_times_in_bulk(as_text(series), zone, form)
+        times, form = _read_times_in_bulk(as_text(series), zone, form, first_year)
     # What remains, such as datetime objects, is read once for each distinct value.
     is_unread = np.isnat(times)
     if is_unread.any():
         codes, values = factorize(series[is_unread])
-        parsed = [_read_time(value, zone, form) for value in values]
+        parsed = [_read_time(value, zone, form, first_year) for value in values]
         by_code: Times = np.array([*parsed, "NaT"], "M8[us]")  # A missing value has code -1.
         times[is_unread] = by_code[codes]
     return times
 
 
-def _read_times_in_bulk(text: pa.Array, zone: str | None, form: str) -> tuple[Times, str]:
+def _read_times_in_bulk(
+    text: pa.Array, zone: str | None, form: str, first_year: int | None
+) -> tuple[Times, str]:
     """Parse text in ``form``, and whatever fails in a second format.
 
     The second format is ISO 8601. If ``form`` is ISO itself, it is inferred from the text instead.
     Returns the times, and the inferred format or else ``form``.
     """
-    times = parse_text.parse_times(text, form, zone)
+    times = parse_text.parse_times(text, form, zone, first_year)
     is_all_parsed = np.isnat(times).sum() <= text.null_count
     if is_all_parsed:
         return times, form
@@ -870,16 +874,16 @@ def _read_times_in_bulk(text: pa.Array, zone: str | None, form: str) -> tuple[Ti
     else:
         column_form = form
         second_form = ISO
-    second_try = parse_text.parse_times(text, second_form, zone)
+    second_try = parse_text.parse_times(text, second_form, zone, first_year)
     return np.where(np.isnat(times), second_try, times), column_form
 
 
-def _read_time(value: Any, zone: str | None, form: str) -> np.datetime64:
+def _read_time(value: Any, zone: str | None, form: str, first_year: int | None) -> np.datetime64:
     """Read a single value by the rules of `read_times`."""
     import pandas as pd
 
     if isinstance(value, str):
-        value = parse_text.parse_time(value, form)
+        value = parse_text.parse_time(value, form, first_year)
     if value is None or isinstance(value, int | float):
         return np.datetime64("NaT", "us")
     with suppress(TypeError, ValueError, OverflowError):
@@ -942,7 +946,9 @@ class TextOrder:
         if time_form == "":  # These are dates, but day and month cannot be told apart.
             return None
         if time_form is not None:
-            return partial(read_times, zone=None, form=time_form)
+            first_year = self.summary.infer_first_year(time_form)
+            read = partial(read_times, zone=None, form=time_form, first_year=first_year)
+            return None if first_year is None else read
         if _YEAR_LAST in self.matched and _YEAR_FIRST not in self.matched:
             return None  # As numbers, dates such as 31122024 would be in the wrong order.
         number_form = parse_text.guess_number_format(self.summary)

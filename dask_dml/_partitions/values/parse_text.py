@@ -21,8 +21,9 @@ from typing import TYPE_CHECKING
 import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml._partitions.values.dates import Times
-from dask_dml._utils.arrays import locate_largest
+from dask_dml._partitions.values import dates
+from dask_dml._partitions.values.dates import POSIX_FIRST_YEAR, Times
+from dask_dml._utils.arrays import locate_largest, mark_run_starts
 from dask_dml._utils.objects import without_keys
 
 if TYPE_CHECKING:
@@ -173,7 +174,8 @@ class TextSummary:
     - ``n_uncounted``: the number of rows whose pattern was too rare to be kept in ``patterns``.
     - ``times``: for each datetime format, such as "%d.%m.%Y", the number of rows that it can parse.
     - ``ends``: for each datetime format, the earliest and the latest time. Each is a pair of the
-      microseconds since 1970 and the original text.
+      microseconds since 1970 and the original text. If years have two digits, each has its own
+      ends, since their order depends on the century.
     """
 
     patterns: Counter[str] = field(default_factory=Counter)
@@ -206,6 +208,12 @@ class TextSummary:
             return self.times[ISO]
         return self.times[form] + self.times[ISO]
 
+    def infer_first_year(self, form: str) -> int | None:
+        """Return the first year that two digits stand for in a format, or None if it is unclear."""
+        if "%y" not in form:
+            return POSIX_FIRST_YEAR
+        return dates.infer_first_year(np.unique([us for us, _ in self.ends[form]]).view("M8[us]"))
+
     def __add__(self, other: TextSummary) -> TextSummary:
         all_counts = self.patterns + other.patterns
         # Only the most frequent patterns are kept, which bounds the size of the summary.
@@ -216,8 +224,9 @@ class TextSummary:
         n_dropped = all_counts.total() - kept_counts.total()
         ends = {}
         for form in self.ends | other.ends:
-            extremes = self.ends.get(form, []) + other.ends.get(form, [])
-            ends[form] = [min(extremes), max(extremes)]
+            extremes = sorted(self.ends.get(form, []) + other.ends.get(form, []))
+            times = np.array([us for us, _ in extremes], "M8[us]")
+            ends[form] = [extremes[i] for i in _locate_ends(times, form)]
         return TextSummary(
             patterns=kept_counts,
             examples={pattern: examples[pattern] for pattern in kept_counts},
@@ -264,12 +273,20 @@ def summarize_text(text: pa.Array, rows: NDArray[np.int64] | None = None) -> Tex
             len(parsed_indices) if rows is None else int(rows[parsed_indices].sum())
         )
         if len(parsed_indices):
-            earliest = int(parsed_indices[times[parsed_indices].argmin()])
-            latest = int(parsed_indices[times[parsed_indices].argmax()])
-            summary.ends[form] = [
-                (int(times[i].astype(np.int64)), text[i].as_py()) for i in (earliest, latest)
-            ]
+            ends = parsed_indices[_locate_ends(times[parsed_indices], form)].tolist()
+            summary.ends[form] = [(int(times[i].astype(np.int64)), text[i].as_py()) for i in ends]
     return summary
+
+
+def _locate_ends(times: Times, form: str) -> list[int]:
+    """Return the indices of the times that `TextSummary.ends` keeps."""
+    if "%y" not in form:
+        return [int(times.argmin()), int(times.argmax())]
+    order = np.argsort(times, kind="stable")
+    starts = np.flatnonzero(mark_run_starts(times[order].astype("M8[Y]")))
+    # The index before a year's start is the end of another, and -1 is that of the last.
+    ends: list[int] = order[np.concatenate([starts, starts - 1])].tolist()
+    return ends
 
 
 def _list_time_formats(patterns: Collection[str]) -> list[str]:
@@ -277,8 +294,8 @@ def _list_time_formats(patterns: Collection[str]) -> list[str]:
     forms = [ISO]
     # Most text has no dates, and is spared the compiling of each format.
     if dated := list(filter(_compile_time_formats(*_DATES).match, patterns)):
-        dates = [date for date in _DATES if any(map(_compile_time_formats(date).match, dated))]
-        forms += map("".join, product(dates, _CLOCKS))
+        starts = [date for date in _DATES if any(map(_compile_time_formats(date).match, dated))]
+        forms += map("".join, product(starts, _CLOCKS))
     return [form for form in forms if any(map(_compile_time_formats(form).fullmatch, patterns))]
 
 
@@ -415,6 +432,12 @@ def _guess_decimal(marked: list[str], unmarked: list[str], unit: str) -> NumberF
     return NumberFormat("," if points_group_thousands else ".", unit)
 
 
+def has_ambiguous_decimal(summary: TextSummary) -> bool:
+    """Whether a column holds numbers whose decimal separator cannot even be guessed."""
+    form = infer_number_format(summary, min_fraction=0.5)
+    return form is not None and form.decimal == "" and guess_number_format(summary) is None
+
+
 def count_numeric_rows(summary: TextSummary, form: NumberFormat) -> int:
     """Count the rows that parse as a finite number in the given format."""
     if form == DURATION:
@@ -529,10 +552,13 @@ def list_patterns(text: pa.Array) -> list[str]:
     return patterns
 
 
-def parse_times(text: pa.Array, form: str, zone: str | None = None) -> Times:
+def parse_times(
+    text: pa.Array, form: str, zone: str | None = None, first_year: int | None = POSIX_FIRST_YEAR
+) -> Times:
     """Parse an Arrow string array as datetime64[us]; values that cannot be parsed become NaT.
 
-    Times with a UTC offset are converted to ``zone``, which defaults to UTC.
+    Times with a UTC offset are converted to ``zone``, which defaults to UTC. A year of two digits
+    is one of the hundred from ``first_year`` on, and cannot be parsed if that is None.
     """
     import pyarrow as pa
     from pyarrow import compute
@@ -548,7 +574,8 @@ def parse_times(text: pa.Array, form: str, zone: str | None = None) -> Times:
         with suppress(pa.ArrowInvalid):  # raised for impossible dates, such as 2024-02-30
             times: Times = text.cast(pa.timestamp("us")).to_numpy(zero_copy_only=False)
             return times
-    return _parse_times_with_pandas(text, form, zone)
+    times = _parse_times_with_pandas(text, form, zone)
+    return dates.move_to_century(times, first_year) if "%y" in form else times
 
 
 def _parse_times_with_pandas(text: pa.Array, form: str, zone: str | None) -> Times:
@@ -567,18 +594,18 @@ def _parse_times_with_pandas(text: pa.Array, form: str, zone: str | None) -> Tim
     return parsed[codes]  # Nulls have the code -1, which selects the NaT.
 
 
-def parse_time(text: str, form: str) -> datetime | None:
+def parse_time(text: str, form: str, first_year: int | None = POSIX_FIRST_YEAR) -> datetime | None:
     """Parse one string as a datetime, or return None if it is invalid or ambiguous.
 
     ISO 8601 is tried first, then the format ``form``, and then all other known formats.
     """
     text = text.strip()
-    parsed = {each: _try_time_format(text, each) for each in _list_time_formats([text])}
+    parsed = {each: _try_time_format(text, each, first_year) for each in _list_time_formats([text])}
     preferred = parsed.get(ISO) or parsed.get(form)
     if preferred:
         return preferred
     # Never swap day and month: "08/13/2024" is invalid in a column of dates like "13/08/2024".
-    swapped_date = form.partition(" ")[0].translate(_SWAP_DAY_AND_MONTH).lower()
+    swapped_date = swap_day_and_month(form).partition(" ")[0].lower()
     others = {
         time
         for candidate, time in parsed.items()
@@ -587,11 +614,22 @@ def parse_time(text: str, form: str) -> datetime | None:
     return others.pop() if len(others) == 1 else None
 
 
-def _try_time_format(text: str, form: str) -> datetime | None:
+def swap_day_and_month(form: str) -> str:
+    """Return "%m/%d/%Y" for "%d/%m/%Y", and the other way round."""
+    return form.translate(_SWAP_DAY_AND_MONTH)
+
+
+def _try_time_format(text: str, form: str, first_year: int | None) -> datetime | None:
     with suppress(ValueError):  # raised for impossible dates, such as 2024-02-30
-        if form != ISO:
-            return datetime.strptime(_strip_time(text, form), form)
-        return datetime.fromisoformat(text.replace(" UTC", "Z").replace(" Z", "Z"))
+        if form == ISO:
+            return datetime.fromisoformat(text.replace(" UTC", "Z").replace(" Z", "Z"))
+        time = datetime.strptime(_strip_time(text, form), form)
+        if "%y" not in form:
+            return time
+        moved: datetime | None = dates.move_to_century(
+            np.array([time], "M8[us]"), first_year
+        ).item()
+        return moved
     return None
 
 

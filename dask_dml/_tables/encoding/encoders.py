@@ -127,6 +127,7 @@ class NumberEncoder:
     - ``is_plain``: whether to pass values through unscaled, with NaN for missing ones.
     - ``edges``: bin edges, used if there are no ``categories``. Each bin gets a one-hot feature.
     - ``bounds``: if set, the lowest and the highest value, to which all others are clipped.
+    - ``offset``: what is subtracted from plain values, so that float32 can tell them apart.
     """
 
     column: str
@@ -139,6 +140,7 @@ class NumberEncoder:
     is_plain: bool = False
     edges: Sequence[float] = ()
     bounds: Sequence[float] = ()
+    offset: float = 0.0
 
     kind: ClassVar[str] = "number"
 
@@ -188,7 +190,7 @@ class NumberEncoder:
     def encode(self, values: Column, numbers: Numbers, codes: Codes) -> RowMask:
         parsed = read_floats(values, self.form)
         if self.is_plain:
-            numbers[:, 0] = parsed
+            numbers[:, 0] = parsed - self.offset if self.offset else parsed
             return np.isnan(parsed)
         # Infinity is encoded like a missing value, but is not reported as unusable.
         is_missing = ~np.isfinite(parsed)
@@ -394,6 +396,7 @@ class TimeEncoder:
       can be extrapolated. If it is None, all times get all features.
     - ``interval``: if set, adds a feature for the number of days since the time in another column.
     - ``counts_days``: with ``is_plain``, whether the day count follows the date parts.
+    - ``first_year``: the first year that two digits stand for, or None if they are ambiguous.
     """
 
     column: str
@@ -410,6 +413,7 @@ class TimeEncoder:
     training: TrainingPeriod | None = None
     interval: Interval | None = None
     counts_days: bool = True
+    first_year: int | None = dates.POSIX_FIRST_YEAR
 
     @property
     def kind(self) -> str:
@@ -468,7 +472,7 @@ class TimeEncoder:
 
     def read(self, values: Column) -> dates.Times:
         """Parse values as local times; values that cannot be parsed become NaT."""
-        return read_times(values, self.zone, self.form)
+        return read_times(values, self.zone, self.form, self.first_year)
 
     def encode(self, values: Column, numbers: Numbers, codes: Codes) -> RowMask:
         """Write the features into ``numbers`` and ``codes``, and return which times are missing."""

@@ -128,6 +128,11 @@ class NumberSummary:
         )
 
     @property
+    def magnitudes(self) -> Array:
+        """The largest absolute value of each column."""
+        return np.asarray(np.maximum(self.statistics.maximum, -self.statistics.minimum))
+
+    @property
     def nbytes(self) -> int:
         parts = (self.columns, self.statistics, self.is_id_like, self.is_counted, self.sample)
         return sum(part.nbytes for part in (*parts, *self.counts))

@@ -17,10 +17,11 @@ from numpy.typing import NDArray
 from pyarrow import compute
 
 from dask_dml._numerics.matrix.statistics import ColumnStatistics
-from dask_dml._partitions.values import parse_text
+from dask_dml._partitions.values import dates, parse_text
 from dask_dml._partitions.values.dates import DAY_OF_MONTH, DAYS, STEADY_TREND, TrainingPeriod
 from dask_dml._partitions.values.dtypes import (
     ANY_FORM,
+    INEXACT_INTEGER,
     NEARLY_ALL,
     TEMPORAL,
     TEMPORAL_ADVICE,
@@ -30,7 +31,11 @@ from dask_dml._partitions.values.dtypes import (
 )
 from dask_dml._partitions.values.nested import NestedSummary
 from dask_dml._partitions.values.parse_text import ISO, MISSING_MARKS, NumberFormat
-from dask_dml._partitions.values.parse_warnings import MIN_NAMED_ROWS, describe_unparsed
+from dask_dml._partitions.values.parse_warnings import (
+    MIN_NAMED_ROWS,
+    describe_columns,
+    describe_unparsed,
+)
 from dask_dml._tables.encoding import encoders, high_cardinality
 from dask_dml._tables.encoding.category_counts import CategoryCounts
 from dask_dml._tables.encoding.encoders import MISSING, OTHER, Encoder, NumberEncoder, TimeEncoder
@@ -90,12 +95,33 @@ _MOSTLY_DISTINCT = 0.8
 # Distinct integers are row numbers if there are at least this many, with at most this mean step.
 _MIN_ROW_NUMBERS = 1_000
 _MAX_ROW_NUMBER_STEP = 10
+# From this magnitude on, float32 cannot tell neighboring integers apart.
+_INEXACT_IN_FLOAT32 = 2**24
+# Trees get such numbers as differences from the smallest, if that makes them this much more exact.
+_MIN_OFFSET_GAIN = 256
+# Whole numbers are ids if rounding leaves at most this fraction of their distinct values.
+_MERGED_FRACTION = 0.9
+# The nanoseconds since 1970 of the years 2001 to 2039.
+_NANOSECONDS = (1e18, 2.2e18)
+# Unique strings are no ids if they are like "(1,234.50)" or "2.5 lbs", or have a year and a clock.
+_AMOUNT = r"^[^\pL\d]{0,4}(\d+(,\d{3})*\.\d+|\d+(\.\d{3})*,\d+)\D{0,8}$"
+_TIMESTAMP = r"^.{0,20}\b(19|20)\d\d\b.{0,9}[ T]\d\d?:\d\d.{0,20}$"
 
 _CONSTANT = "every row has the same value"
 _AMBIGUOUS_DATES = (
-    "its dates have mixed formats, or the order of day and month is ambiguous; convert them with "
-    "pandas.to_datetime(..., format=...)"
+    "its dates have mixed or unknown formats, or the order of day and month is ambiguous; convert "
+    "them with pandas.to_datetime(..., format=...), or write them like 2024-12-31"
 )
+_AMBIGUOUS_CENTURY = (
+    "its years have two digits, and do not show their century; write them like 1950-03-14, or "
+    "convert them with pandas.to_datetime(..., format=...) and subtract "
+    "pandas.DateOffset(years=100) from those that come out too late"
+)
+_AMBIGUOUS_NUMBERS = (
+    "its numbers have mixed formats or unknown units, or the decimal mark is ambiguous; write them "
+    "like 1234.5, or remove all other characters and convert them with pandas.to_numeric"
+)
+_ROUNDED_IDS = "floats cannot tell its integers apart; convert them with astype(str)"
 
 CATEGORY_KINDS = ("category", "one-hot", "target", "frequency")
 DATE_KINDS = ("date", "calendar", "trend", "interval")
@@ -133,6 +159,8 @@ class EncoderChoice:
     ``encoding`` is the entry of ``encodings`` that repeats this choice, or "" for the encoder's own
     kind. It is "drop" only if the user has asked for that.
 
+    ``is_undecided`` says that the column has information, but we cannot tell how to read it.
+
     ``has_many_strings`` says that one-hot features cannot cover the values. ``added`` is a second
     encoder of the column; see `added_means`.
 
@@ -146,6 +174,7 @@ class EncoderChoice:
     reason: str
     unread: str = ""
     encoding: str = ""
+    is_undecided: bool = False
     has_many_strings: bool = False
     added: EncoderChoice | None = None
     table_names: PackedNames | None = None
@@ -173,8 +202,15 @@ class EncoderChoice:
 
 
 def choose_encoders(table: TableSummary, options: EncoderOptions) -> list[EncoderChoice]:
-    """Choose an encoder for each column of a table."""
+    """Choose an encoder for each column of a table. Raises DataError if one would be misread."""
     choices = [choose_encoder(name, table, options) for name in table.columns]
+    if undecided := {choice.column: choice.reason for choice in choices if choice.is_undecided}:
+        title = (
+            "TableVectorizer cannot tell how to read some columns. Correct them, or give them the "
+            f"kind 'category' or 'drop', as in encodings={ {next(iter(undecided)): 'drop'} }. "
+            "If most values have one clear format, 'date' or 'number' counts the rest as missing."
+        )
+        raise DataError(describe_columns(undecided, title))
     choices = _measure_intervals(choices, table, options)
     return _limit_missing_indicators(choices, table)
 
@@ -207,6 +243,10 @@ def _leave_out(name: str, reason: str) -> EncoderChoice:
     return EncoderChoice(name, encoder=None, reason=reason)
 
 
+def _leave_undecided(name: str, reason: str) -> EncoderChoice:
+    return EncoderChoice(name, encoder=None, reason=reason, is_undecided=True)
+
+
 def _drop_on_request(name: str) -> EncoderChoice:
     return EncoderChoice(name, encoder=None, reason="as requested", encoding="drop")
 
@@ -229,10 +269,12 @@ def choose_encoder(name: str, table: TableSummary, options: EncoderOptions) -> E
         choice = (
             _try_times(name, table, options)
             or _try_numbers(name, table, options)
-            or _choose_categories(name, table, options)
+            or _try_categories(name, table, options)
         )
     elif kind in DATE_KINDS:
         choice = _try_times(name, table, options)
+        if choice is None and _has_mostly_dates(column, table.n_rows):
+            raise cannot_encode(name, kind, _AMBIGUOUS_DATES)
     elif kind in ("number", NUMBERED_ID):
         choice = _try_numbers(name, table, options)
     elif kind in CATEGORY_KINDS:
@@ -265,23 +307,68 @@ def _count_given(column: ColumnSummary, n_rows: int) -> int:
 def detect_times(name: str, table: TableSummary) -> tuple[str, Calendar] | None:
     """Return the format and the statistics of a column's times, if most of its values are times."""
     column = table.columns[name]
-    form = _select_time_format(column)
+    form = _select_time_format(name, table)
     times = table.times(name, form)
     return (form, times) if 2 * times.days.n_finite > _count_given(column, table.n_rows) else None
 
 
 def _try_times(name: str, table: TableSummary, options: EncoderOptions) -> EncoderChoice | None:
+    detected = detect_times(name, table)
+    if detected is None:
+        return None
     column = table.columns[name]
-    if detected := detect_times(name, table):
-        form, times = detected
-        unread = _describe_unparsed(name, table, options, form=form, n_read=times.days.n_finite)
-        if unread is not None:
-            return _choose_time(name, table, options, times=times, form=form, unread=unread)
-    # No single format fits. Dates are then usable only as categories, if there are few.
-    is_mostly_dates = 2 * column.text.times.total() > _count_given(column, table.n_rows)
-    if is_mostly_dates and len(column.categories) > FEW_NUMBERS and name not in options.encodings:
-        return _leave_out(name, _AMBIGUOUS_DATES)
-    return None
+    form, times = detected
+    unread = _describe_unparsed(name, table, options, form=form, n_read=times.days.n_finite)
+    if unread is None or (unread and _has_both_orders(column, form)):
+        return None
+    is_constant = times.days.minimum == times.days.maximum
+    if column.text.infer_first_year(form) is None and not is_constant:
+        return _leave_undecided(name, _AMBIGUOUS_CENTURY)
+    return _choose_time(name, table, options, times=times, form=form, unread=unread)
+
+
+def _has_both_orders(column: ColumnSummary, form: str) -> bool:
+    """Whether too many dates for typos have day and month swapped, so that others may have too."""
+    swapped = parse_text.swap_day_and_month(form)
+    if swapped == form or not column.text.times[swapped]:
+        return False
+    names = column.name_counts.names
+    unread = names.filter(np.isnat(parse_text.parse_times(names, form)))
+    n_swapped = np.count_nonzero(~np.isnat(parse_text.parse_times(unread, swapped)))
+    return bool(n_swapped > max(_TYPO_FRACTION * len(names), 1))
+
+
+def _has_mostly_dates(column: ColumnSummary, n_rows: int) -> bool:
+    """Whether most of a column's values are dates in some format or other."""
+    times = column.text.times
+    # Many dates fit both orders of day and month, and must not count twice.
+    by_pair = {
+        frozenset((form, parse_text.swap_day_and_month(form))): n_parsed
+        for form, n_parsed in reversed(times.most_common())
+    }
+    return 2 * sum(by_pair.values()) > _count_given(column, n_rows)
+
+
+def _try_categories(name: str, table: TableSummary, options: EncoderOptions) -> EncoderChoice:
+    """Encode a column as categories, unless it holds dates or amounts that we cannot read."""
+    column = table.columns[name]
+    choice = _choose_categories(name, table, options)
+    is_taken_for_id = choice.encoder is None and choice.has_many_strings
+    # A few distinct values lose little as categories.
+    if not is_taken_for_id and len(column.categories) <= FEW_NUMBERS:
+        return choice
+
+    def is_mostly(pattern: str) -> bool:
+        names = column.name_counts.names[:_SAMPLED_NAMES]
+        return bool(2 * compute.match_substring_regex(names, pattern).true_count > len(names))
+
+    if _has_mostly_dates(column, table.n_rows) or (is_taken_for_id and is_mostly(_TIMESTAMP)):
+        return _leave_undecided(name, _AMBIGUOUS_DATES)
+    has_padded_codes = any(re.match("0[09]", pattern) for pattern in column.text.patterns)
+    has_unread_amounts = is_taken_for_id and is_mostly(_AMOUNT) and not has_padded_codes
+    if has_unread_amounts or parse_text.has_ambiguous_decimal(column.text):
+        return _leave_undecided(name, _AMBIGUOUS_NUMBERS)
+    return choice
 
 
 def _try_numbers(name: str, table: TableSummary, options: EncoderOptions) -> EncoderChoice | None:
@@ -295,7 +382,8 @@ def _try_numbers(name: str, table: TableSummary, options: EncoderOptions) -> Enc
     unread = _describe_unparsed(name, table, options, form=form, n_read=numbers.n_finite)
     if unread is None:
         return None
-    if not is_requested and (_has_long_digits(column) or (unread and _has_lettered_codes(column))):
+    has_long_ids = _has_long_digits(column) and not _resembles_nanoseconds(column, numbers)
+    if not is_requested and (has_long_ids or (unread and _has_lettered_codes(column))):
         return None
     if not numbers.minimum < numbers.maximum:
         return _choose_categories(name, table, replace(options, encodings={}))
@@ -303,7 +391,59 @@ def _try_numbers(name: str, table: TableSummary, options: EncoderOptions) -> Enc
     may_be_integers = column.type not in ("float", "single") or column.n_missing > 0
     if may_be_integers and not is_requested and resembles_row_numbers(name, form, table):
         return _leave_out(name, "an id: every row has its own integer")
+    if not is_requested and _are_ids_merged(name, table, options, numbers=numbers, form=form):
+        if column.whole_numbers and not column.has_all_whole_numbers:
+            return _leave_undecided(name, _ROUNDED_IDS)
+        choice = _choose_categories(name, table, options)
+        if choice.encoder is not None or choice.encoding == "drop":
+            return choice
     return _choose_number(name, table, options, numbers=numbers, form=form, unread=unread)
+
+
+def _compute_magnitude(numbers: ColumnStatistics) -> float:
+    return float(max(numbers.maximum, -numbers.minimum))
+
+
+def _choose_offset(numbers: ColumnStatistics) -> float:
+    """Return what to subtract from numbers that are too close together for their size."""
+    magnitude = _compute_magnitude(numbers)
+    is_narrow = _MIN_OFFSET_GAIN * float(numbers.maximum - numbers.minimum) < magnitude
+    return float(numbers.minimum) if is_narrow and magnitude >= _INEXACT_IN_FLOAT32 else 0.0
+
+
+def _are_ids_merged(
+    name: str,
+    table: TableSummary,
+    options: EncoderOptions,
+    *,
+    numbers: ColumnStatistics,
+    form: NumberFormat,
+) -> bool:
+    """Whether rounding merges many of a column's whole numbers, and leaves only a few values.
+
+    Times and amounts keep more values than trees have bins. Ids that do so can get target means.
+    """
+
+    def count_rounded(values: NDArray[np.float64]) -> int:
+        if options.for_trees:
+            with np.errstate(over="ignore"):
+                values = (values - _choose_offset(numbers)).astype(np.float32)
+        return len(np.unique(values))
+
+    magnitude = _compute_magnitude(numbers)
+    if (
+        magnitude < _INEXACT_IN_FLOAT32
+        or count_rounded(table.sampled(name, form)) > MANY_CATEGORIES
+    ):
+        return False
+    column = table.columns[name]
+    names = (column.whole_numbers or column.categories).names
+    values = read_floats(names.to_pandas(), form)
+    values = values[np.isfinite(values)]
+    # Several names may spell one number, but beyond this size only the names are exact.
+    n_distinct = len(values) if magnitude >= INEXACT_INTEGER else len(np.unique(values))
+    are_whole = not np.any(values % 1.0)
+    return are_whole and 0 < count_rounded(values) <= _MERGED_FRACTION * n_distinct
 
 
 def _choose_vector(
@@ -352,6 +492,14 @@ def _has_long_digits(column: ColumnSummary) -> bool:
     return n_long > 0 and 2 * n_long > column.text.n_known
 
 
+def _resembles_nanoseconds(column: ColumnSummary, numbers: ColumnStatistics) -> bool:
+    """Whether distinct numbers may be times, which `read_frame` keeps as text for their size."""
+    earliest, latest = _NANOSECONDS
+    spans_a_second = numbers.maximum - numbers.minimum > 1e9
+    are_recent = earliest <= numbers.minimum and numbers.maximum <= latest
+    return bool(column.is_id_like and spans_a_second and are_recent)
+
+
 def _has_lettered_codes(column: ColumnSummary) -> bool:
     """Whether too many of a column's values are like 85123A or C536379 for them to be typos."""
     names = column.name_counts.names
@@ -359,17 +507,21 @@ def _has_lettered_codes(column: ColumnSummary) -> bool:
     return bool(n_codes > max(_TYPO_FRACTION * len(names), 1) and not column.numbers.n_finite)
 
 
-def _select_time_format(column: ColumnSummary) -> str:
+def _select_time_format(name: str, table: TableSummary) -> str:
     """Return the datetime format that parses the most rows.
 
-    The result is ISO 8601 if the column is not text, and also if several formats tie, since the
-    order of day and month is then ambiguous.
+    If several tie, the order of day and month is ambiguous, unless one gives the first days of
+    months. The result is ISO 8601 if the order remains so, or if the column is not text.
     """
-    text = column.text
+    text = table.columns[name].text
     counts = {form: text.count_times(form) for form, n_rows in text.times.items() if n_rows}
     most = max(counts.values(), default=0)
     best = [form for form, n in counts.items() if n == most]
-    return best[0] if len(best) == 1 else ISO
+    if len(best) == 1:
+        return best[0]
+    # Both orders pass only if all dates are 1 January, on which they agree.
+    monthly = (form for form in best if dates.are_month_starts(table.sampled_days(name, form)))
+    return min(monthly, default=ISO)
 
 
 def _describe_unparsed(
@@ -411,7 +563,10 @@ def _describe_unparsed(
         n_distinct += _FEW_TEXTS
     do_many_rows_fail = n_read < NEARLY_ALL * n_given
     do_many_values_fail = len(unread_values) > (1.0 - NEARLY_ALL) * n_distinct
-    if do_many_rows_fail and do_many_values_fail and name not in options.encodings:
+    # Among numbers that repeat, a single word may be one more category, such as "5+".
+    is_one_stray = len(unread_values) == 1 and (isinstance(form, str) or column.is_id_like)
+    is_tolerated = is_one_stray or name in options.encodings
+    if do_many_rows_fail and do_many_values_fail and not is_tolerated:
         return None
 
     counts = categories.counts[is_given][is_unread]
@@ -453,6 +608,10 @@ def _choose_time(
     has_days = kind == "calendar" or (for_trees and training.compares_years)
     if not has_days:
         date_parts.pop(DAY_OF_MONTH, None)
+    first_year = table.columns[name].text.infer_first_year(form)
+    if "%y" not in form:  # Later rows may still have years of two digits.
+        earliest, latest = dates.years_of(np.array([days.minimum, days.maximum])).tolist()
+        first_year = dates.surround_years(earliest, latest)
     encoder = TimeEncoder(
         column=name,
         zone=table.columns[name].zone,
@@ -467,6 +626,7 @@ def _choose_time(
         slopes=slopes,
         training=None if for_trees else training,
         counts_days=has_days or DAYS in slopes,  # In a few weeks, months cannot show a trend.
+        first_year=first_year,
     )
 
     last_date = np.datetime64(int(np.floor(days.maximum)), "D")
@@ -501,9 +661,9 @@ def _measure_intervals(
 ) -> list[EncoderChoice]:
     """Encode each column of the kind "interval" by the days since the first other date column."""
     by_column = {choice.column: choice for choice in choices}
-    dates = [choice.encoder for choice in choices if isinstance(choice.encoder, TimeEncoder)]
-    ends = [date for date in dates if options.encodings.get(date.column) == "interval"]
-    start = next((date for date in dates if date not in ends), None)
+    times = [choice.encoder for choice in choices if isinstance(choice.encoder, TimeEncoder)]
+    ends = [date for date in times if options.encodings.get(date.column) == "interval"]
+    start = next((date for date in times if date not in ends), None)
     for end in ends:
         name = end.column
         if start is None:
@@ -563,7 +723,12 @@ def _choose_number(
         "non-numeric values count as missing": n_non_numeric,
     }
     if options.for_trees:
-        plain = NumberEncoder(name, numbers.mean, numbers.deviation, form=form, is_plain=True)
+        offset = _choose_offset(numbers)
+        plain = NumberEncoder(
+            name, numbers.mean, numbers.deviation, form=form, is_plain=True, offset=offset
+        )
+        if offset:
+            reason += f", minus {offset:.0f}, since float32 would round them"
         return EncoderChoice(name, plain, _reason(reason, special_counts), unread)
 
     value_counts = _count_numbers(column, numbers.n_finite, form)  # empty if there are many

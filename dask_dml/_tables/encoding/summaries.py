@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 import pandas as pd
@@ -23,7 +23,7 @@ from numpy.typing import NDArray
 from dask_dml._numerics.matrix.sampling import choose_rows
 from dask_dml._numerics.matrix.statistics import ColumnStatistics, value_statistics
 from dask_dml._partitions.values import parse_text
-from dask_dml._partitions.values.dates import Times, as_days, time_parts
+from dask_dml._partitions.values.dates import POSIX_FIRST_YEAR, Times, as_days, time_parts
 from dask_dml._partitions.values.dtypes import (
     ANY_FORM,
     category_name,
@@ -213,7 +213,8 @@ class ColumnSummary:
     - ``number_counts``: rows per number that is not in ``name_counts``; empty if there are many.
     - ``nested``: None unless the column holds lists, structs or bytes.
     - ``evicted_words``: the words of the rows that ``name_counts`` has no room for.
-    - ``whole_numbers``: the values of the batches in which a numeric column may hold ids.
+    - ``whole_numbers``: the values of the batches in which a numeric column may hold ids, or has
+      integers that floats round.
     """
 
     type: str
@@ -235,9 +236,22 @@ class ColumnSummary:
         """Number of infinite values, which ``n_missing`` does not include."""
         return int(self.numbers.infinite)
 
+    @property
+    def has_all_whole_numbers(self) -> bool:
+        """Whether ``whole_numbers`` covers every batch that has numbers."""
+        counts = self.whole_numbers
+        return bool(counts and counts.n_counted + counts.n_uncounted == self.numbers.n_finite)
+
+    def read_times(self, text: pd.Series[Any], form: str) -> Times:
+        """Parse some of the column's text. If the century is unclear, `strptime` chooses it."""
+        first_year = self.text.infer_first_year(form) or POSIX_FIRST_YEAR
+        return read_times(text, self.zone, form, first_year)
+
     @cached_property
     def categories(self) -> CategoryCounts:
         """The number of rows per distinct value, with numbers converted to category names."""
+        if self.has_all_whole_numbers:  # Unlike `number_counts`, these are not rounded to floats.
+            return self.name_counts + self.whole_numbers
         if not self.number_counts:
             return self.name_counts
         named: Counter[str] = Counter()
@@ -397,7 +411,7 @@ class TableSummary:
         # some training rows would later be treated as outside the training data's date range.
         ends = column.text.ends.get(form, []) + column.text.ends.get(ISO, [])
         end_texts = pd.Series([text for _, text in ends])
-        extremes = Calendar.of_times(read_times(end_texts, column.zone, form))
+        extremes = Calendar.of_times(column.read_times(end_texts, form))
         sampled = Calendar.of_times(self._read_sampled_times(name, form))
         # These three overlap, so only the range and the `parts` of their sum are valid.
         coverage = sampled + extremes + column.times
@@ -418,7 +432,7 @@ class TableSummary:
         times[time_rows] = values.to_numpy(zero_copy_only=False)
         text_rows, text = non_numeric.sampled_text
         if len(text_rows):
-            times[text_rows] = read_times(text.to_pandas(), non_numeric.zone, form)
+            times[text_rows] = self.columns[name].read_times(text.to_pandas(), form)
         return times
 
 

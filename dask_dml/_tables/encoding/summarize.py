@@ -32,6 +32,7 @@ from dask_dml._partitions.values import parse_text
 from dask_dml._partitions.values.dates import name_zone
 from dask_dml._partitions.values.dtypes import (
     CATEGORY,
+    INEXACT_INTEGER,
     NUMBER,
     TIME,
     plain_column,
@@ -347,7 +348,7 @@ def _summarize_batch(batch: Sequence[_WaitingPartition], options: SummaryOptions
     n_missing = np.zeros(len(names), np.int64)
     is_complete = np.ones(len(frame), bool)
     tiles = []
-    possible_ids: list[int] = []
+    possible_ids: set[int] = set()
     for columns, values in reader.read_numbers():
         tiles.append(NumberSummary.of_values(columns, values, sample_indices, options.count_limit))
         n_missing[columns] = tiles[-1].statistics.missing
@@ -355,7 +356,11 @@ def _summarize_batch(batch: Sequence[_WaitingPartition], options: SummaryOptions
             is_complete &= ~np.isnan(values).any(axis=0)
         if options.possible_ids and row_sums is not None:
             whole = columns[_may_be_ids(values, tiles[-1])].tolist()
-            possible_ids += [j for j in whole if names[j] in options.possible_ids]
+            possible_ids.update(j for j in whole if names[j] in options.possible_ids)
+        for j in columns[tiles[-1].magnitudes >= INEXACT_INTEGER].tolist():
+            is_exact = reader.read_series(j).dtype.kind in "iuO"
+            if is_exact and names[j] not in options.counted:
+                possible_ids.add(j)
 
     # The other columns, and those whose numbers are counted by name.
     non_numeric = {}
@@ -371,7 +376,7 @@ def _summarize_batch(batch: Sequence[_WaitingPartition], options: SummaryOptions
             counts = CategoryCounts.of_rows(reader.read_categories(j), row_sums)
             non_numeric[name] = replace(non_numeric[name], categories=counts)
             reader.release(j)
-    for j in possible_ids:
+    for j in sorted(possible_ids):
         counts = CategoryCounts.of_rows(reader.read_categories(j), row_sums)
         non_numeric[names[j]] = NonNumericSummary(whole_numbers=counts)
         reader.release(j)
@@ -396,8 +401,7 @@ def _summarize_batch(batch: Sequence[_WaitingPartition], options: SummaryOptions
 
 def _may_be_ids(values: Array, summary: NumberSummary) -> NDArray[np.bool_]:
     """Tell which columns have only whole numbers, apart from flags and other small codes."""
-    largest = np.maximum(summary.statistics.maximum, -summary.statistics.minimum)
-    is_candidate: NDArray[np.bool_] = largest >= FEW_NUMBERS
+    is_candidate: NDArray[np.bool_] = summary.magnitudes >= FEW_NUMBERS
     large = values[is_candidate]
     is_candidate[is_candidate] = ~np.any(np.floor(large) < large, axis=1)
     return is_candidate

@@ -25,6 +25,7 @@ from dask_dml._partitions.collections.raw_table import (
 )
 from dask_dml._partitions.values.dtypes import TEMPORAL, category_name, type_of
 from dask_dml._partitions.values.notation import Notation, get_notations
+from dask_dml._partitions.values.parse_text import swap_day_and_month
 from dask_dml._storage.zarr.appending import check_same_names
 from dask_dml._storage.zarr.dataset import Dataset
 from dask_dml._storage.zarr.write_dataset import MAX_LABELS
@@ -136,7 +137,7 @@ class EarlierTable:
         stored = self.notations
         for name in stored.keys() & notations.keys():
             form = stored[name].time
-            swapped = "%m".join(part.replace("%m", "%d") for part in form.split("%d"))
+            swapped = swap_day_and_month(form)
             if notations[name].time == swapped != form:
                 raise DataError(
                     f"column {name!r} has dates like {swapped}, but {form} in {self.dataset.url}, "
