@@ -39,7 +39,7 @@ from dask_dml.errors import IngestError
 
 # Text that is not valid UTF-8 is assumed to be in the western European Windows encoding, which
 # covers nearly all of latin-1.
-_FALLBACK_ENCODING = "cp1252"
+FALLBACK_ENCODING = "cp1252"
 # By default, a part has about this many bytes. Parsing one takes five times as much.
 PART_BYTES = 24 * 2**20
 # The column names and separator are detected from at most this many leading bytes and rows.
@@ -133,7 +133,7 @@ def _decode_head(content: bytes, given_encoding: str | None) -> tuple[str, str]:
     except UnicodeDecodeError:
         if given_encoding:
             raise
-        return _FALLBACK_ENCODING, content.decode(_FALLBACK_ENCODING)
+        return FALLBACK_ENCODING, content.decode(FALLBACK_ENCODING)
 
 
 def _name_columns(rows: list[list[str]], sep: str, url: str) -> list[str]:
@@ -258,7 +258,7 @@ def scan_file(
         except UnicodeDecodeError as error:
             if not (can_fall_back and content[: error.start].isascii()):
                 raise
-            encoding = _FALLBACK_ENCODING
+            encoding = FALLBACK_ENCODING
             part = replace(byte_range, encoding=encoding)
             text = _as_utf8(content, part)
         can_fall_back = can_fall_back and content.isascii()

@@ -193,6 +193,9 @@ def choose_types(
     # If other columns have decimal commas, we assume the same for a column of integers, so that
     # "1.000" in a later file is read as one thousand.
     usual_decimal = "," if has_decimal_commas and not are_commas_separators else ""
+    for name, number_format in number_formats.items():
+        if number_format and not number_format.decimal:  # as in "12.500"
+            number_formats[name] = replace(number_format, decimal=usual_decimal)
 
     missing_marks = MISSING_MARKS | options.missing
     text_type = ColumnType("str", options.missing)
@@ -297,8 +300,7 @@ def _choose_time_type(summary: TextSummary, marks: frozenset[str]) -> ColumnType
         )
     if "%y" in time_format:
         return _StaysText(
-            "its years have two digits, whose century would be a guess: pass the column to "
-            "dask.dataframe.to_datetime, or as it is to TableVectorizer"
+            "its years have two digits, which TableVectorizer reads if they show their century"
         )
     return ColumnType("datetime64[us]", marks, time=time_format, is_plain=time_format == ISO)
 

@@ -14,7 +14,7 @@ from functools import partial
 from itertools import takewhile
 from numbers import Integral
 from os import fspath
-from pathlib import PurePosixPath
+from pathlib import Path, PurePosixPath
 from typing import Any, Literal, NamedTuple, get_args
 from urllib.parse import unquote
 
@@ -55,13 +55,18 @@ _PASS_FORMAT = (
 )
 COMPRESSIONS = (".gz", ".bz2", ".xz", ".zst", ".zip")
 # This matches the names of files that may contain data although their suffix is not in `SUFFIXES`.
-# Such files are skipped with a warning when a directory is read.
+# In a directory, such a file is refused if it resembles the tables, and else causes a warning.
 _MAY_HOLD_ROWS = re.compile(
     r"(?!readme|licen[cs]e|notes?\b)"
     r"([^.]*\d[^.]*|.*\.(txt|dat|tab|psv|xls[xm]?|ods|jsonl|ndjson|feather|arrow|orc|avro)"
     r"|.*\.(csv|tsv|parquet)\b.*)",
     re.IGNORECASE,
 )
+# Of this many such files, up to this much of the first line is compared with that of a table.
+_MAX_COMPARED_FILES = 20
+_HEADER_BYTES = 2**12
+# Programs give a file such a suffix while they write it.
+_UNFINISHED = (".tmp", ".part", ".partial", ".inprogress", "._copying_")
 _PARTITION_NAME = re.compile(r"([^/=]+)=[^/]*/")
 
 # fsspec's description of each file, by its path.
@@ -248,19 +253,72 @@ def _read_folder(source: File, given_format: Format | None) -> _FoundFiles:
         if given_format or file.path.lower().endswith(suffixes):
             tables.append(file)
         else:
-            others.append(PurePosixPath(file.path).name)
+            others.append(file)
     if others and not tables:
         raise IngestError(
-            f"the names of the files in {source.url}, such as {others[0]}, do not tell their "
-            f"format: {_PASS_FORMAT}"
+            f"the names of the files in {source.url}, such as {_get_name(others[0])}, do not "
+            f"tell their format: {_PASS_FORMAT}"
         )
     names = (PurePosixPath(path).name for path in listing)
     underscored = [name for name in names if name[:1] == "_" and plain_suffix(name) in SUFFIXES]
     links = (path for path, status in listing.items() if status.get("islink"))
-    linked_folders = filter(source.filesystem.isdir, links)
-    return _FoundFiles(
-        tables, skipped=[*linked_folders, *filter(_MAY_HOLD_ROWS.fullmatch, others), *underscored]
-    )
+    linked_folders = list(filter(source.filesystem.isdir, links))
+    doubtful = [file for file in others if _MAY_HOLD_ROWS.fullmatch(_get_name(file))]
+    lost = [*_list_like_tables(doubtful, tables), *_list_linked_tables(source, linked_folders)]
+    if lost:
+        suffix = PurePosixPath(tables[0].path).suffix if tables else ".csv"
+        pattern = f"{source.url.rstrip('/')}/**/*{suffix}"
+        raise IngestError(
+            f"{source.url} has rows that would be left out, in {list_few(sorted(lost))}: give "
+            "such files the format and suffix of the others. To read only the others, or beside "
+            f"linked folders in a list, pass the pattern {pattern!r}"
+        )
+    return _FoundFiles(tables, skipped=[*linked_folders, *map(_get_name, doubtful), *underscored])
+
+
+def _get_name(file: File) -> str:
+    return PurePosixPath(file.path).name
+
+
+def _list_like_tables(others: Sequence[File], tables: Sequence[File]) -> list[str]:
+    """Name the files that are numbered like the tables, or begin like them, and are no copies."""
+    if not (others and tables):
+        return []
+
+    def get_stem(file: File) -> str:
+        return file.path.removesuffix(_get_name(file)) + _get_name(file).partition(".")[0]
+
+    def mask_numbers(file: File) -> str:
+        return re.sub(r"\d+", "0", get_stem(file))
+
+    stems = set(map(get_stem, tables))
+    series = set(map(mask_numbers, tables))
+    finished = (file for file in others if not file.path.lower().endswith(_UNFINISHED))
+    originals = [file for file in finished if get_stem(file) not in stems][:_MAX_COMPARED_FILES]
+    header = _read_header(tables[0]) if originals else b""
+    return [
+        _get_name(file)
+        for file in originals
+        if mask_numbers(file) in series or _read_header(file) == header
+    ]
+
+
+def _read_header(file: File) -> bytes:
+    """Return a file's first line, or the signature of Parquet."""
+    with file.open(_HEADER_BYTES) as raw:
+        start = file.decompress(raw).read(_HEADER_BYTES)
+    return b"PAR1" if start.startswith(b"PAR1") else bytes(start.partition(b"\n")[0].strip())
+
+
+def _list_linked_tables(source: File, links: Sequence[str]) -> list[str]:
+    """Return the linked folders that have tables, unless these are in ``source`` anyway."""
+    root = Path(source.path).resolve()
+    return [
+        link
+        for link in links
+        if not Path(link).resolve().is_relative_to(root)
+        and any(plain_suffix(path) in SUFFIXES for path in source.filesystem.find(link))
+    ]
 
 
 class _ListedPaths(pyarrow.fs.FSSpecHandler):

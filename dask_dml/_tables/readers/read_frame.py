@@ -32,6 +32,7 @@ from dask_dml._partitions.values.parse_text import (
 from dask_dml._partitions.values.parse_warnings import summarize_columns, warn_of_data
 from dask_dml._tables.readers import csv as csv_files
 from dask_dml._tables.readers import parquet
+from dask_dml._tables.readers.csv import FALLBACK_ENCODING
 from dask_dml._tables.readers.file_schema import (
     VERBATIM,
     ColumnType,
@@ -173,7 +174,7 @@ def read_frame(
     sep, decimal, thousands, encoding : str, optional
         The column separator, decimal mark, thousands separator and encoding of CSV files. By
         default, ``sep`` and ``encoding`` are detected per file, and ``decimal`` and ``thousands``
-        per column.
+        per column. Text that is neither UTF-8 nor UTF-16 is read as cp1252, with a warning.
     na_values : sequence of str or numbers
         Additional values to treat as missing, in all columns.
     storage_options : dict, optional
@@ -188,10 +189,11 @@ def read_frame(
     ------
     IngestError
         If files are missing or malformed, their columns conflict, or values cannot be converted to
-        ``dtype``, or if a compressed CSV file is too large for the workers. For Iceberg and Hudi
-        tables, and Delta tables with column mapping. If a filter has an unknown column or a value
-        of the wrong type, or if ``version`` does not exist or was vacuumed. When the rows are
-        computed, if a file has changed or vanished since this call.
+        ``dtype``, or if a compressed CSV file is too large for the workers. If a directory has rows
+        that would be left out. For Iceberg and Hudi tables, and Delta tables with column mapping.
+        If a filter has an unknown column or a value of the wrong type, or selects only files that
+        leave the decimal mark open. If ``version`` does not exist or was vacuumed. When the rows
+        are computed, if a file has changed or vanished since this call.
 
     Examples
     --------
@@ -373,18 +375,28 @@ def _list_coarse_folders(
     return [name for name in names if not is_exact(name)]
 
 
-def _warn_of_guessed_decimals(types: Mapping[str, ColumnType], sep: str) -> None:
-    """Warn of numbers such as 1,234, whose meaning the skipped files might have settled."""
+def _refuse_guessed_decimals(types: Mapping[str, ColumnType], sep: str) -> None:
+    """Raise IngestError for numbers such as 1,234, whose meaning the skipped files might settle."""
     guessed = [
         name
         for name, chosen in types.items()
         if chosen.notation.is_guess and not (chosen.is_plain and sep == ",")
     ]
     if guessed:
-        warn_of_data(
+        raise IngestError(
             f"the files that the filter selects leave the decimal mark of {list_few(guessed)} "
-            "open, so 1,234 is read as 1234, and 1.234 as a fraction: pass decimal='.' if that is "
-            "right, and otherwise decimal=','"
+            "open: give read_frame or ingest decimal='.' if 1,234 is a whole number and 1.234 a "
+            "fraction, and otherwise decimal=','"
+        )
+
+
+def _warn_of_guessed_encoding(parts: Sequence[CsvPart]) -> None:
+    guessed = {part.file.url: part.file for part in parts if part.encoding == FALLBACK_ENCODING}
+    if guessed:
+        warn_of_data(
+            f"{shorten_text(describe_files(list(guessed.values())))}: the text is not UTF-8, and "
+            f"is read as western European. Give read_frame or ingest encoding={FALLBACK_ENCODING!r}"
+            " if that is right, or else another, such as 'cp1250' for central European text"
         )
 
 
@@ -413,6 +425,8 @@ def _open_csv(
     notes = [head.note for head in heads if head.note]
     if notes:
         warn_of_data(f"{describe_files(files)}: lines before the names are left out: {notes[0]!r}")
+    if options.encoding is None:
+        _warn_of_guessed_encoding([*heads, *scan.parts])
     _check_headers(heads)
     names = _unite_columns([head.file for head in heads], [head.columns for head in heads])
     row_filter.check_columns(names)
@@ -423,7 +437,7 @@ def _open_csv(
         raise IngestError(f"dtype: there is no column {unknown[0]!r}, but {shorten_list(names)}")
     column_types = _choose_csv_types(files, names, options, dtype, scan)
     if options.warns and 0 < len(selected) < len(files):
-        _warn_of_guessed_decimals(column_types, heads[0].sep)
+        _refuse_guessed_decimals(column_types, heads[0].sep)
 
     read = csv_files.read_csv
     arguments: dict[str, Any] = {

@@ -59,7 +59,22 @@ def test_the_format_is_detected_from_the_first_rows(tmp_path, text, encoding, ex
 
 def test_the_windows_encoding_is_detected(tmp_path):
     (tmp_path / "a.csv").write_bytes("größe,preis in €,y\n1,2,0\n3,4,1\n".encode("cp1252"))
-    assert read(tmp_path / "a.csv")[0] == ["größe", "preis in €"]
+    with pytest.warns(UserWarning, match="not UTF-8.* encoding='cp1252'"):
+        assert read(tmp_path / "a.csv")[0] == ["größe", "preis in €"]
+    assert read(tmp_path / "a.csv", encoding="cp1252")[0] == ["größe", "preis in €"]
+
+
+def test_a_guessed_code_page_can_be_corrected(tmp_path):
+    (tmp_path / "a.csv").write_bytes("town,y\nŁódź,0\n".encode("cp1250"))
+    with pytest.warns(UserWarning, match=r"a\.csv: the text is not UTF-8.*'cp1250'"):
+        read_frame(tmp_path)
+    assert read_frame(tmp_path, encoding="cp1250")["town"].compute().tolist() == ["Łódź"]
+
+
+def test_decimal_commas_in_one_column_settle_the_others(tmp_path):
+    (tmp_path / "a.csv").write_text("price;heads;kg\n12,50;850;1,234\n3,10;12.500;2\n")
+    table = read_frame(tmp_path).compute()
+    assert table.to_dict("list") == {"price": [12.5, 3.1], "heads": [850, 12500], "kg": [1.234, 2]}
 
 
 def test_na_values_adds_missing_value_markers(tmp_path):
@@ -343,10 +358,26 @@ def test_suffixes_may_be_in_upper_case(tmp_path, name):
     assert are_table_files(tmp_path / name)
 
 
-@pytest.mark.parametrize("name", ["march.txt", "march.xlsx", "march.csv.1", "_march.csv", "part-3"])
-def test_a_warning_names_files_of_a_folder_that_may_hold_rows_and_are_not_read(tmp_path, name):
-    for each in ("april.csv", name, "README.txt", "_SUCCESS", ".april.csv.crc", "plot.png"):
+@pytest.mark.parametrize("name", ["march.txt", "march.csv.1", "part-3", "day-2.xlsx"])
+def test_files_of_a_folder_that_resemble_its_tables_are_not_left_out(tmp_path, name):
+    for each in ("day-1.csv", "README.txt", "_SUCCESS", ".day-1.csv.crc", "plot.png"):
         (tmp_path / each).write_text("x,y\n1,2\n")
+    (tmp_path / name).write_text("PK" if name.endswith("xlsx") else "x,y\n3,4\n")
+    with pytest.raises(IngestError, match=f"left out, in {name}: ") as caught:
+        read_frame(tmp_path)
+    pattern = str(caught.value).split("'")[-2]
+    assert read_frame(pattern)["x"].compute().tolist() == [1]
+    (tmp_path / name).unlink()
+    (tmp_path / "day-2.csv").write_text("x,y\n3,4\n")
+    assert read_frame(tmp_path)["x"].compute().tolist() == [1, 3]
+
+
+@pytest.mark.parametrize(
+    "name", ["codebook.txt", "codebook.xlsx", "april.csv.bak", "_march.csv", "may.csv.tmp"]
+)
+def test_a_warning_names_other_files_of_a_folder_that_may_hold_rows(tmp_path, name):
+    (tmp_path / "april.csv").write_text("x,y\n1,2\n")
+    (tmp_path / name).write_text("x,y\n1,2\n" if ".csv" in name else "x is the width\n")
     with pytest.warns(UserWarning, match=f"not read: {name}. The"):
         assert len(read_frame(tmp_path)) == 1
 

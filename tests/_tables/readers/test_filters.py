@@ -16,7 +16,7 @@ from support.slow_s3 import slow_bucket
 from support.tiers import seeds
 
 import dask_dml as dml
-from dask_dml.errors import DataWarning, IngestError
+from dask_dml.errors import IngestError
 
 NOON = dt.datetime(2027, 1, 1, 12)
 TIMES = [NOON + dt.timedelta(microseconds=n) for n in (0, 1_500, 10**11)]
@@ -235,10 +235,10 @@ def test_a_folder_that_repeats_its_stored_column_is_still_skipped(tmp_path, kind
     assert read(tmp_path, ("day", "==", "2027-01-02")) == [0, 1]
 
 
-def test_a_decimal_mark_that_only_skipped_files_could_settle_is_warned_of(tmp_path):
+def test_a_decimal_mark_that_only_skipped_files_could_settle_must_be_given(tmp_path):
     write_csv(pa.table({"row": [0, 1], "day": [1, 2], "kg": ["0,5", "1,234"]}), tmp_path, "day")
     filters = [("day", "==", 2)]
-    with pytest.warns(DataWarning, match="decimal mark of .*kg"):
+    with pytest.raises(IngestError, match=r"decimal mark of .*kg.* decimal=','"):
         dml.read_frame(tmp_path, filters=filters)
     for decimal, expected in {",": 1.234, ".": 1234}.items():
         frame = dml.read_frame(tmp_path, filters=filters, decimal=decimal)

@@ -69,6 +69,17 @@ def test_a_link_to_a_folder_is_not_skipped_in_silence(tmp_path):
         assert read(tmp_path) == [0]
 
 
+def test_a_link_to_further_rows_must_be_listed(tmp_path):
+    put(f"{tmp_path}/table/rows.csv", 0)
+    put(f"{tmp_path}/archive/rows.csv", 1)
+    (tmp_path / "table/old").symlink_to(tmp_path / "archive")
+    with pytest.raises(IngestError, match=r"left out, in \S+old: ") as caught:
+        read(tmp_path / "table")
+    pattern = str(caught.value).split("'")[-2]
+    assert read(pattern) == [0]
+    assert read([pattern, tmp_path / "table/old"]) == [0, 1]
+
+
 @pytest.mark.slow
 def test_an_empty_object_may_mark_a_folder(s3):
     put(f"{s3}/table/a.parquet", 1)
