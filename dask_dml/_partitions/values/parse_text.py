@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from functools import cache
 from itertools import compress, product
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -626,10 +626,8 @@ def _try_time_format(text: str, form: str, first_year: int | None) -> datetime |
         time = datetime.strptime(_strip_time(text, form), form)
         if "%y" not in form:
             return time
-        moved: datetime | None = dates.move_to_century(
-            np.array([time], "M8[us]"), first_year
-        ).item()
-        return moved
+        moved = dates.move_to_century(np.array([time], "M8[us]"), first_year)
+        return cast("datetime | None", moved.item())
     return None
 
 

@@ -341,6 +341,8 @@ def _has_both_orders(column: ColumnSummary, form: str) -> bool:
 def _has_mostly_dates(column: ColumnSummary, n_rows: int) -> bool:
     """Whether most of a column's values are dates in some format or other."""
     times = column.text.times
+    if any(re.fullmatch(r"\d+\.\d+\.\d", pattern) for pattern in column.text.patterns):
+        return False  # These are versions, such as 2.5.7 and 2.5.17.
     # Many dates fit both orders of day and month, and must not count twice.
     by_pair = {
         frozenset((form, parse_text.swap_day_and_month(form))): n_parsed

@@ -171,6 +171,11 @@ def test_dates_among_other_text_are_read_on_request():
         assert encode(text, encodings={"c": "date"})["c.year"].count() == 540
 
 
+def test_versions_are_categories():
+    versions = [f"2.{minor}.{patch}" for minor in range(1, 5) for patch in range(25)]
+    assert encode(versions * 5)["c"].nunique() == 100
+
+
 # -- amounts --------------------------------------------------------------------------------------
 
 
@@ -196,7 +201,7 @@ def test_one_stray_value_in_a_short_table_counts_as_missing(form):
 
 
 @pytest.mark.parametrize(
-    "form", ["10.0.{0}.{0}", "NM_{0:06}.1", "123.456.{0:03}-01", "a{0}@b.org", "{0:03}.1x"]
+    "form", ["10.0.{0}.{0}", "NM_{0:06}.1", "123.456.{0:03}-01", "a{0}@b.org", "{0:03}.1"]
 )
 def test_unique_codes_are_still_dropped(form):
     table = pd.DataFrame({"c": list(map(form.format, range(200))), "x": np.arange(200) / 7})
