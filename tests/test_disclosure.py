@@ -89,7 +89,9 @@ def test_no_export_quotes_an_unused_column(kind, out):
 def test_the_fit_command_quotes_no_unused_column(dropped, tmp_path, out):
     make_marked_table().drop(columns=dropped).to_csv(tmp_path / "rows.csv", index=False)
     options = ["--target", "ill", "--drop", "faith", "--drop", "card", "--set", "max_iter=5"]
-    result = call("fit", tmp_path / "rows.csv", *options, "--model", out / "model.zarr")
+    options += ["--model", out / "model.zarr"]
+    status = 0 if dropped else 1  # Its dates are ambiguous.
+    result = call("fit", tmp_path / "rows.csv", *options, status=status)
     assert "some columns stay text" in result.stderr
     (out / "output.txt").write_text(result.stdout + result.stderr)
     assert find_markers(out) == {}

@@ -295,7 +295,7 @@ def _read_number(encoder: NumberEncoder, feature: Feature, schema: ColumnSchema)
 
 def _encode_number(encoder: NumberEncoder, x: Expression) -> _EncodedColumn:
     if encoder.is_plain:
-        return _EncodedColumn(numbers=[x], codes=[])
+        return _EncodedColumn(numbers=[x - encoder.offset if encoder.offset else x], codes=[])
     x = finite(x)
     if encoder.bounds:
         x = clip(x, *encoder.bounds)

@@ -146,7 +146,7 @@ class FittedSteps:
         """Return a column as timezone-naive datetimes, or None if it is not a datetime column."""
         encoder: Any = self._encoders.get(str(column.name))
         if isinstance(encoder, TimeEncoder):
-            return read_times(column, encoder.zone, encoder.form)
+            return encoder.read(column)
         if kind_of(column) != TIME:
             return None
         return read_times(column, name_zone(getattr(column.dtype, "tz", None) or UTC))

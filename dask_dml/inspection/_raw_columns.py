@@ -34,10 +34,10 @@ from dask_dml._tables.encoding.encoders import (
 from dask_dml._tables.encoding.select_encoder import (
     EncoderChoice,
     EncoderOptions,
-    choose_encoders,
+    choose_encoder,
     resembles_row_numbers,
 )
-from dask_dml._tables.encoding.summaries import SummaryOptions, TableSummary
+from dask_dml._tables.encoding.summaries import ColumnSummary, SummaryOptions, TableSummary
 from dask_dml._tables.encoding.summarize import summarize_table
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError
@@ -127,7 +127,7 @@ def read_raw_table(table: Table, samples_rows: bool) -> TableContents:
         return TableContents(frame)
     column_names(frame)  # raises on duplicate column names
     summary = summarize_table(frame, SummaryOptions(samples_rows=samples_rows))
-    choices = choose_encoders(summary, _OPTIONS)
+    choices = [choose_encoder(name, summary, _OPTIONS) for name in summary.columns]
     columns = {
         choice.column: replace(_describe(choice, summary), is_duration=dtype.kind == "m")
         for choice, dtype in zip(choices, frame.dtypes, strict=True)
@@ -137,15 +137,17 @@ def read_raw_table(table: Table, samples_rows: bool) -> TableContents:
     if summary.sampled_rows is None:
         return TableContents(numbers, columns)
     sample = {
-        name: _read_values(summary.sampled_rows.iloc[:, j], column)
+        name: _read_values(summary.sampled_rows.iloc[:, j], column, summary.columns[name])
         for j, (name, column) in enumerate(columns.items())
     }
     return TableContents(numbers, columns, sample)
 
 
-def _read_values(values: pd.Series[Any], column: RawColumn) -> pd.Series[Any]:
+def _read_values(
+    values: pd.Series[Any], column: RawColumn, summary: ColumnSummary
+) -> pd.Series[Any]:
     if column.family == "time":
-        return pd.Series(as_days(read_times(values, column.zone, column.form)))
+        return pd.Series(as_days(summary.read_times(values, column.form)))
     if column.family != "category":
         return pd.Series(read_floats(values, column.form))
     codes, categories = factorize(plain_column(values))

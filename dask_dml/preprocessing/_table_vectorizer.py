@@ -310,6 +310,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         DataError
             If the table has no rows, if all columns are dropped, or if column names are not unique.
             Also if a column does not suit its entry in ``encodings``, or if a weight is negative.
+            Also if text holds dates or amounts whose format or century is unclear.
         """
         self._learn(X, y, sample_weight)
         return self

@@ -25,10 +25,10 @@ def make_texts(words=LATIN, separator=" "):
     return X, rng.normal(size=len(words))[used].sum(axis=1) + rng.normal(0, 0.5, N_ROWS)
 
 
-def make_ids(first=1_000):
+def make_ids(first=1_000, step=1):
     rng = np.random.default_rng(0)
     ids = rng.integers(300, size=N_ROWS)
-    X = pd.DataFrame({"c": first + ids, "x": rng.normal(size=N_ROWS)})
+    X = pd.DataFrame({"c": first + step * ids, "x": rng.normal(size=N_ROWS)})
     return X, rng.normal(0, 2, size=300)[ids] + rng.normal(0, 0.5, N_ROWS)
 
 
@@ -36,7 +36,7 @@ TABLES = {
     "words": make_texts,
     "chinese": lambda: make_texts(HAN, separator=""),
     "ids": make_ids,
-    "long ids": lambda: make_ids(first=2**53),
+    "long ids": lambda: make_ids(first=2**53, step=2),
 }
 BOTH_KINDS = pytest.mark.parametrize("make", [make_texts, make_ids])
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime as dt
+import re
 
 import numpy as np
 import pandas as pd
@@ -52,10 +53,16 @@ def tables(draw):
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:.* cannot be read or has two meanings")
 @settings(max_examples=200)
 @given(table=tables(), text=st.sampled_from(["drop", "hash"]))
 def test_any_table_gives_finite_features(table, text):
-    vectorizer = TableVectorizer(min_frequency=1, text=text).fit(table)
+    vectorizer = TableVectorizer(min_frequency=1, text=text)
+    try:
+        vectorizer.fit(table)
+    except DataError as error:  # Dates or amounts are mixed with other values.
+        refused = re.findall(r"column '(c\d)': its \w+ have mixed", str(error))
+        vectorizer.set_params(encodings=dict.fromkeys(refused, "category")).fit(table)
     features = vectorizer.transform(table)
     assert np.isfinite(np.asarray(features)).all()
     assert len(vectorizer.describe()) == table.shape[1]

@@ -275,12 +275,13 @@ def test_dates_may_be_text_of_usual_forms(form, npartitions):
     assert np.isfinite(found[2]).all()
 
 
-def test_dates_whose_day_may_be_the_month_are_left_out_with_advice():
+def test_dates_whose_day_may_be_the_month_are_refused_with_advice():
     days = pd.date_range("2024-01-01", periods=12, freq="31D").strftime("%m/01/%Y")
     table = pd.DataFrame({"day": [*days, *days], "amount": np.arange(24.0) ** 2})
-    reason = TableVectorizer().fit(table).describe().loc["day", "reason"]
-    assert "order of day and month is ambiguous" in reason
-    assert "to_datetime" in reason
+    with pytest.raises(
+        DataError, match=r"'day': .*order of day and month is ambiguous.*to_datetime"
+    ):
+        TableVectorizer().fit(table)
 
 
 @pytest.fixture(scope="module")
@@ -542,7 +543,10 @@ def test_numbers_stay_numbers_if_later_rows_have_them_as_text():
 def test_answers_and_prices_with_three_decimals_are_no_amounts():
     answers = ["1", "2", "3", "4", "5", "1,2", "1,3", "2,3", "2,5", "3,4", "4,5", "1,5"] * 10
     prices = [f"${price:.3f}" for price in np.linspace(3.0, 4.0, len(answers))]
-    fitted = TableVectorizer().fit(pd.DataFrame({"answers": answers, "prices": prices}))
+    table = pd.DataFrame({"answers": answers, "prices": prices})
+    with pytest.raises(DataError, match=r"'prices': .*the decimal mark is ambiguous"):
+        TableVectorizer().fit(table)
+    fitted = TableVectorizer(encodings={"prices": "drop"}).fit(table)
     assert fitted.describe()["became"].tolist() == ["one-hot", "drop"]
 
 

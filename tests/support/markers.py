@@ -7,7 +7,7 @@ import re
 import numpy as np
 import pandas as pd
 
-DROPPED = {"faith": "drop"}
+DROPPED = {"faith": "drop", "seen_on": "drop"}
 _MARKER = re.compile(rb"MARK[a-z]+|(?<![\d.])71425\d{4}|1987-06-05|/1913")
 
 

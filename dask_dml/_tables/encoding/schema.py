@@ -140,7 +140,9 @@ def learn_schema(
             if isinstance(encoder, NumberEncoder) and choice.added is not None:
                 largest_id = float(table.numbers(name, encoder.form).maximum)
                 learned = replace(learned, largest_id=largest_id)
-            has_exact_ids = learned.type == "integer" and choice.added is not None
+            has_exact_ids = learned.type == "integer" and (
+                choice.added is not None or not isinstance(encoder, NumberEncoder)
+            )
             schema[name] = replace(
                 learned, has_unread=bool(choice.unread), has_exact_ids=has_exact_ids
             )

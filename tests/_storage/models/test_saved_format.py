@@ -19,6 +19,9 @@ from dask_dml.errors import DataWarning
 # These have defaults, so the archive need not be replaced, and keeps the models of version 0.1.0.
 OPTIONAL_KEYS = {
     "counterparts",
+    "first_year",
+    "is_undecided",
+    "offset",
     "largest_id",
     "common",
     "common/tuple",

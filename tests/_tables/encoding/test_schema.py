@@ -93,6 +93,7 @@ def test_integers_beside_decimal_commas_may_get_points_between_thousands(tmp_pat
 @pytest.mark.parametrize("is_lazy", [False, True])
 def test_a_wrong_guess_of_read_frame_is_undone_or_refused(tmp_path, trips, tonight, is_lazy):
     fitted = TableVectorizer().fit(german(trips, tmp_path / "past.csv"))
+    tonight["load"] = [1, 2]  # A decimal comma here would settle the other column.
 
     def read(n_rows, **options):
         frame = dml.read_frame(german(tonight[:n_rows], tmp_path / f"{n_rows}.csv"), **options)
@@ -105,7 +106,7 @@ def test_a_wrong_guess_of_read_frame_is_undone_or_refused(tmp_path, trips, tonig
 
 
 def test_a_wrong_guess_in_training_is_refused_when_a_later_file_shows_it(tmp_path, trips):
-    past = german(trips[:20], tmp_path / "past.csv")
+    past = german(trips[:20].assign(load=range(20)), tmp_path / "past.csv")
     new = german(trips, tmp_path / "new.csv")
     with pytest.raises(DataError, match=r"'km'.*which was a guess.*decimal=','"):
         features(TableVectorizer().fit(past), new)
