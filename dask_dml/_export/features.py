@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import DTypeLike
 
 from dask_dml._export.expressions import Expression, Input, InputKind, float32, lookup
+from dask_dml._export.rounding import Rounding
 from dask_dml._export.spellings import Spelling
 from dask_dml.errors import IncompatibleError
 
@@ -32,6 +33,7 @@ class RawTable:
     inputs: dict[str, Expression] = field(default_factory=dict)
     checks: list[Expression] = field(default_factory=list)
     has_guessed_dtype: bool = False  # whether a scaler has not recorded what it was fitted on
+    roundings: dict[Expression, Rounding] = field(default_factory=dict)  # from projections on
 
     def read(self, name: str, kind: InputKind) -> Expression:
         """Return the input for a column."""

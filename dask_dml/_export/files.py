@@ -86,6 +86,8 @@ def export(
     shape (n, K) in ONNX, and a column ``probability_<class>`` for each class in SQL. For PCA or
     several targets, ``prediction`` has shape (n, k), and SQL has ``prediction_0`` and so on.
 
+    A row that `predict` refuses gives NULL or NaN, but makes an ONNX graph of labels fail.
+
     Examples
     --------
     >>> import pathlib, sqlite3, tempfile

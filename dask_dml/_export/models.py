@@ -41,6 +41,7 @@ from dask_dml._export.features import (
     map_categories,
     nan_if_negative,
 )
+from dask_dml._export.rounding import check_scores, check_thresholds
 from dask_dml._export.spellings import list_spellings
 from dask_dml._export.transformers import (
     PROJECTIONS,
@@ -68,6 +69,8 @@ def translate_model(model: BaseEstimator, features: StepFeatures) -> GraphOutput
 
     def checked(scores: Sequence[Expression]) -> list[Expression]:
         """Make the scores missing for the rows that fail a check; see `RawTable`."""
+        if not isinstance(model, TreeEstimator):  # Their thresholds are checked instead.
+            check_scores(scores, features.table.roundings)
         checks = features.table.checks
         if not checks:
             return list(scores)
@@ -256,6 +259,8 @@ def _read_tree_features(model: TreeEstimator, features: StepFeatures) -> list[Ex
     numbers = _read_tree_inputs(model, features)
     # The binner reorders the features, and leaves out those that cannot be split.
     binner = model._ensemble.binner
+    trees = model._ensemble.trees
+    split_columns = set(trees.columns[trees.is_split].tolist())
     tree_features = []
     for position, input_index in enumerate(binner.columns.tolist()):
         n_edges = binner.sizes[position] - 1  # Bin 0, for missing values, has no edge.
@@ -269,6 +274,8 @@ def _read_tree_features(model: TreeEstimator, features: StepFeatures) -> list[Ex
             thresholds = edges[:-1]  # The highest bin has no upper edge.
             if features.table.has_guessed_dtype:
                 check_precision(numbers[input_index], thresholds)
+            if position in split_columns:
+                check_thresholds(numbers[input_index], thresholds, features.table.roundings)
             tree_features.append(numbers[input_index])
     return tree_features
 

@@ -37,6 +37,11 @@ _OPERATORS = {
 }  # fmt: skip
 _PREDICTION = "prediction"
 _PROBABILITIES = "probabilities"
+# ONNX has no operator that raises an error, but a runtime names the node that has failed.
+_REFUSAL = (
+    "A row has a missing or infinite value or an unknown category, which this model does not "
+    "accept: fill in or drop such rows"
+)
 
 
 def to_onnx(graph: Graph) -> bytes:
@@ -106,10 +111,12 @@ def _take_labels(writer: _OnnxWriter, labels: NDArray[Any], index: Expression) -
         labels = np.array(labels.tolist())  # NumPy infers the type of the objects.
     classes = writer.constant(labels, object if labels.dtype.kind in "UT" else labels.dtype)
     dtype = writer.constants[-1].data_type  # that of `classes`, which was just added
-    # A label cannot be missing in ONNX, so that case gives the first one.
+    # A label cannot be missing in ONNX, so that case fails on an index that is out of bounds.
     is_missing = writer.add("IsNaN", writer.tensors[index])
-    filled_index = writer.add("Where", is_missing, writer.constant(0.0), writer.tensors[index])
-    return writer.add("Gather", classes, writer.cast(filled_index, np.int64)), dtype
+    position = writer.add("Where", is_missing, writer.constant(len(labels)), writer.tensors[index])
+    prediction = writer.add("Gather", classes, writer.cast(position, np.int64))
+    writer.nodes[-1].name = _REFUSAL
+    return prediction, dtype
 
 
 class _OnnxWriter:
@@ -197,7 +204,8 @@ class _OnnxWriter:
                 # Find the first operand among the others. Without a match, ArgMax gives 0.
                 is_equal = self.add("Equal", self.stack(operands[1:]), self.stack(operands[:1]))
                 matches = self.cast(is_equal, np.int32)
-                return self.cast(self.add("ArgMax", matches, axis=1, keepdims=0))
+                index = self.cast(self.add("ArgMax", matches, axis=1, keepdims=0))
+                return self.add("Where", self.add("IsNaN", x[0]), x[0], index)
             case operation:
                 return self.add(_OPERATORS[operation], *x)
 

@@ -43,6 +43,7 @@ from dask_dml._export.features import (
     as_number,
     map_categories,
 )
+from dask_dml._export.rounding import estimate_projection
 from dask_dml._export.spellings import EXACT_INTEGER_LIMIT, Spelling, list_strict_spellings
 from dask_dml._export.vectorizer import translate_vectorizer
 from dask_dml._numerics.matrix.categorical import NO_CATEGORY, CategoricalBlock
@@ -450,6 +451,7 @@ def _translate_projection(step: BaseEstimator, features: StepFeatures) -> StepFe
     """Translate a projection onto `components_`, such as PCA."""
     vectors = step.components_ / step._whitening_scales[:, None]
     scores = multiply_centered(features, step._center, vectors)
+    features.table.roundings.update(zip(scores, estimate_projection(step), strict=True))
     is_float32 = step.components_.dtype == np.float32
     # Python rejects rows with a missing or infinite feature. For those, a score times 0 is NaN.
     features.table.checks.append(scores[0] * 0.0)
