@@ -6,11 +6,10 @@ Inference is single-threaded within a task, so it uses one core per worker threa
 
 from __future__ import annotations
 
-import json
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import field
+from dataclasses import asdict, field
 from functools import lru_cache, partial
 from pathlib import Path
 from threading import Lock
@@ -37,16 +36,23 @@ from dask_dml._utils.param_validation import (
 from dask_dml._utils.resources import n_cores
 from dask_dml.errors import ModelError
 from dask_dml.feature_extraction._documents import encode_documents, open_documents, read_documents
+from dask_dml.feature_extraction._recipe import (
+    POOLING,
+    SETTINGS,
+    Recipe,
+    read_recipe,
+    read_settings,
+)
 
 Vectors = NDArray[np.float32]
 
 # The files of a model, relative to its folder or Hub repository: the two possible locations of the
-# ONNX file, the tokenizer, and the optional configuration files.
+# ONNX file, and the tokenizer.
 _MODELS = ("onnx/model.onnx", "model.onnx")
 _TOKENIZER = "tokenizer.json"
-_POOLING = "1_Pooling/config.json"
-_SETTINGS = ("config.json", "tokenizer_config.json", _POOLING)
-_DEFAULT_MODEL = "Xenova/all-MiniLM-L6-v2"  # It has no file for its pooling.
+_DEFAULT_MODEL = "Xenova/all-MiniLM-L6-v2"  # It has no settings for sentence-transformers.
+_CONFIGS = ("config.json", "tokenizer_config.json")
+_POOLED_OUTPUT = "sentence_embedding"
 # Number of texts per inference batch. Larger batches use more memory and are no faster on a CPU.
 _BATCH_SIZE = 16
 
@@ -62,8 +68,9 @@ class TextEmbedder(  # type: ignore[call-arg]
     """Turn text into sentence embeddings with a pretrained model.
 
     Texts with similar meanings get similar vectors, even if they have no word in common. A text's
-    embedding is the mean of its token vectors, scaled to unit norm. If the model is configured for
-    CLS pooling, the first token's vector replaces the mean. Missing and empty texts give zeros.
+    token vectors are pooled as the model's settings for sentence-transformers say, or else
+    averaged, and the result is scaled to unit norm. The model's default prompt is put before each
+    text. Missing and empty texts give zeros.
 
     Dask input is embedded on the workers, block by block. Embedding takes far longer than fitting a
     linear model. If the embeddings do not fit in the workers' memory, save them with
@@ -105,13 +112,15 @@ class TextEmbedder(  # type: ignore[call-arg]
     model: Any = field(default=_DEFAULT_MODEL, kw_only=False)
     max_tokens: Count = 256
 
+    _recipe = None  # Version 0.3 saved none.
+
     def fit(self, X: Any, y: object = None) -> Self:
         """Load the model, downloading it if it is not cached. Nothing is learned from X.
 
         Raises
         ------
         ModelError
-            If the model cannot be found or read.
+            If the model cannot be found or read, or has layers that its ONNX file lacks.
         ImportError
             If the ``embeddings`` extra is not installed.
         """
@@ -119,9 +128,10 @@ class TextEmbedder(  # type: ignore[call-arg]
         if not isinstance(self.model, str | Path):
             raise wrong_argument(self, "model", "the name of a model or a folder", TypeError)
         open_documents(X)  # raises unless X is text
-        folder = _fetch_model_files(str(self.model), revision="")
+        folder = _fetch_model_files(str(self.model), revision="", settings=SETTINGS)
         # The Hub's cache names each folder after its revision.
         self.revision_ = "" if Path(self.model).is_dir() else folder.name
+        self._recipe = asdict(read_recipe(folder))
         self._n_features_out = self._load().width
         return self
 
@@ -151,8 +161,9 @@ class TextEmbedder(  # type: ignore[call-arg]
         return encode_documents(documents, self._embed_partition, empty)
 
     def _load(self) -> EmbeddingModel:
+        recipe = None if self._recipe is None else Recipe(**self._recipe)
         with _loading:  # The lock stops a worker's threads from each loading the model.
-            return _load_once(str(self.model), self.revision_, int(self.max_tokens))
+            return _load_once(str(self.model), self.revision_, int(self.max_tokens), recipe)
 
     def _embed_partition(self, part: pd.DataFrame) -> Vectors:
         return self._load().embed(read_documents(part.iloc[:, 0]))
@@ -172,12 +183,12 @@ enable_set_output(TextEmbedder)
 class EmbeddingModel:
     """A pretrained text model loaded in this process; ``width`` is its embedding dimension."""
 
-    def __init__(self, folder: Path, max_tokens: int) -> None:
+    def __init__(self, folder: Path, max_tokens: int, recipe: Recipe) -> None:
         from onnxruntime import InferenceSession, SessionOptions
         from tokenizers import Tokenizer
 
-        config, tokenizer_config, pooling = (_read_settings(folder / name) for name in _SETTINGS)
-        self._uses_cls_token = pooling.get("pooling_mode_cls_token", False)
+        config, tokenizer_config = (read_settings(folder / name) for name in _CONFIGS)
+        self._recipe = recipe
         self._padding = config.get("pad_token_id") or 0
 
         options = SessionOptions()
@@ -185,10 +196,19 @@ class EmbeddingModel:
         options.inter_op_num_threads = 1
         path = next(folder / name for name in _MODELS if (folder / name).exists())
         self._session = InferenceSession(str(path), options, providers=["CPUExecutionProvider"])
+        output_names = [output.name for output in self._session.get_outputs()]
+        if recipe.further_layers and _POOLED_OUTPUT not in output_names:
+            raise ModelError(
+                f"the model in {folder} has layers besides its pooling, {recipe.further_layers}, "
+                f"which {path.name} lacks: choose another model, or export all layers with "
+                "`optimum-cli export onnx --library-name sentence_transformers`, which adds the "
+                f"output {_POOLED_OUTPUT!r}"
+            )
 
         limits = [
             tokenizer_config.get("model_max_length"),
             config.get("max_position_embeddings"),
+            recipe.max_tokens,
             max_tokens,
         ]
         self._tokenizer = Tokenizer.from_file(str(folder / _TOKENIZER))
@@ -204,7 +224,8 @@ class EmbeddingModel:
         ]
         # Texts are tokenized one at a time, since batch tokenization would use all cores.
         tokens: list[list[int]] = [
-            self._tokenizer.encode(text).ids if text.strip() else [] for text in decoded
+            self._tokenizer.encode(self._recipe.prepare(text)).ids if text.strip() else []
+            for text in decoded
         ]
         batches = _batch_by_length(tokens)
         vectors = np.zeros((len(texts), self.width), np.float32)
@@ -226,19 +247,15 @@ class EmbeddingModel:
             "token_type_ids": np.zeros_like(token_ids),
         }
         inputs = {needed.name: offered[needed.name] for needed in self._session.get_inputs()}
-        outputs = self._session.run(None, inputs)
-
-        # These have the shape (n_texts, n_tokens, width).
-        token_vectors = next(output for output in outputs if output.ndim == 3)
-        if self._uses_cls_token:
-            pooled = token_vectors[:, 0]
-        else:  # After normalization, the sum equals the mean.
-            pooled = (token_vectors * mask[:, :, None]).sum(axis=1)
-        return np.asarray(pooled / np.linalg.norm(pooled, axis=1, keepdims=True), np.float32)
-
-
-def _read_settings(path: Path) -> dict[str, Any]:
-    return json.loads(path.read_text("utf-8")) if path.exists() else {}
+        if self._recipe.further_layers:
+            (pooled,) = self._session.run([_POOLED_OUTPUT], inputs)
+        else:
+            outputs = self._session.run(None, inputs)
+            token_vectors = next(output for output in outputs if output.ndim == 3)
+            pooled = self._recipe.pool(token_vectors, mask)
+        pooled = pooled[:, : self._recipe.max_width]
+        norms = np.linalg.norm(pooled, axis=1, keepdims=True)
+        return np.asarray(pooled / np.where(norms > 0, norms, 1), np.float32)
 
 
 def _batch_by_length(tokens: Sequence[Sequence[int]]) -> list[NDArray[np.intp]]:
@@ -254,10 +271,15 @@ _loading = freed_after_fork(Lock())
 
 
 @lru_cache(maxsize=2)
-def _load_once(model: str, revision: str, max_tokens: int) -> EmbeddingModel:
+def _load_once(model: str, revision: str, max_tokens: int, recipe: Recipe | None) -> EmbeddingModel:
     folder = _fetch_model_files(model, revision)
+    if recipe is None:  # The later steps of a pipeline have learned from the vectors of 0.3.
+        is_cls = read_settings(folder / POOLING).get("pooling_mode_cls_token")
+        recipe = Recipe(pooling="cls" if is_cls else "mean")
     try:
-        return EmbeddingModel(folder, max_tokens)
+        return EmbeddingModel(folder, max_tokens, recipe)
+    except ModelError:
+        raise
     except Exception as error:  # onnxruntime and tokenizers have no common exception class
         raise ModelError(
             f"the model in {folder} is damaged, or outputs no token vectors: {error!r}; choose "
@@ -265,7 +287,7 @@ def _load_once(model: str, revision: str, max_tokens: int) -> EmbeddingModel:
         ) from error
 
 
-def _fetch_model_files(model: str, revision: str) -> Path:
+def _fetch_model_files(model: str, revision: str, settings: Sequence[str] = (POOLING,)) -> Path:
     """Return the folder with a model's files; ``model`` is a local folder or a name on the Hub."""
     try:
         import onnxruntime  # noqa: F401
@@ -279,7 +301,8 @@ def _fetch_model_files(model: str, revision: str) -> Path:
         ) from error
     folder = Path(model)
     if not folder.is_dir():
-        wanted = [_TOKENIZER, *_SETTINGS, *(f"{name}*" for name in _MODELS)]
+        settings = [*_CONFIGS, *(() if model == _DEFAULT_MODEL else settings)]
+        wanted = [_TOKENIZER, *settings, *(f"{name}*" for name in _MODELS)]
         download = partial(
             snapshot_download, model, revision=revision or None, allow_patterns=wanted
         )
@@ -288,7 +311,7 @@ def _fetch_model_files(model: str, revision: str) -> Path:
                 folder = Path(download(local_files_only=True))
             if not _is_complete(folder):
                 folder = Path(download())
-            _fetch_missing_settings(model, folder)
+            _fetch_missing_settings(model, folder, settings)
         except (OSError, ValueError) as error:
             raise ModelError(
                 f"TextEmbedder(model={model!r}) is not a local folder, and could not be downloaded "
@@ -304,16 +327,15 @@ def _fetch_model_files(model: str, revision: str) -> Path:
     return folder
 
 
-def _fetch_missing_settings(model: str, snapshot: Path) -> None:
+def _fetch_missing_settings(model: str, snapshot: Path, settings: Sequence[str]) -> None:
     """Download the settings that a model has and its cached copy lacks; only the hub can tell."""
     from huggingface_hub import hf_hub_download, model_info
 
     commit = snapshot.name
-    for name in _SETTINGS:
+    for name in settings:
         # This is how the hub's cache remembers that a model has no such file.
         absence_marker = snapshot.parents[1] / ".no_exist" / commit / name
-        is_absent = absence_marker.exists() or (model, name) == (_DEFAULT_MODEL, _POOLING)
-        if is_absent or (snapshot / name).exists():
+        if absence_marker.exists() or (snapshot / name).exists():
             continue
         try:
             files = model_info(model, revision=commit).siblings or []
