@@ -51,7 +51,7 @@ def pretending() -> AbstractContextManager[None]:
 class SiteStore(DatasetView):
     """A party's store, as far as all sites know it. Only at that party do its arrays have rows."""
 
-    uid: str
+    _first_uid: str
     _has_amounts: bool
     hides_classes: bool  # whether some are too rare to be named
 
@@ -229,7 +229,7 @@ def _make_stand_in(party: str, description: dict[str, Any], own: RawColumns) -> 
         classes=classes,
         url=party,
         _raw_columns=columns,
-        uid=party,
+        _first_uid=party,
         _has_amounts=classes is None and not description["hides_classes"],
         hides_classes=description["hides_classes"],
     )

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from itertools import chain
-from typing import Any
+from itertools import chain, permutations, product
+from typing import Any, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
@@ -22,6 +22,13 @@ from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.objects import group_by, shorten_reprs, without_none
 from dask_dml.errors import DataError, DataWarning
 
+Coding: TypeAlias = frozenset[str]  # a party's values, as `_spell` writes them
+CodingTest: TypeAlias = Callable[[Coding, Coding], bool]
+
+_BINARY_CODINGS = ({"0", "1"}, {"1", "2"}, {"-1", "1"})
+_MAX_STRAY_FRACTION = 0.1
+_RENAME = "give them distinct names as text"
+
 
 def unite_columns(by_party: Mapping[str, RawColumns]) -> RawColumns:
     """Return the first party's columns with the categories of all, or raise DataError."""
@@ -29,9 +36,10 @@ def unite_columns(by_party: Mapping[str, RawColumns]) -> RawColumns:
     if any(other != first for other in others):
         check_same_columns(by_party)
     united = {}
+    tests = dict.fromkeys((_is_renumbered, _is_respelled, _is_abbreviated), _RENAME)
     for column in first.encoded:
         categories = {party: own.encoded[column] for party, own in by_party.items()}
-        _compare_codings(f"the categories of column {column!r}", categories)
+        _compare_codings(f"the categories of column {column!r}", categories, tests)
         united[column] = _unite(list(categories.values()))
     return replace(first.with_categories(united), na_values=list_shared_na_values([first, *others]))
 
@@ -75,7 +83,7 @@ def _unite(lists: Sequence[list[Category]]) -> list[Category]:
 
 
 def unite_classes(by_party: Mapping[str, NDArray[Any] | None]) -> NDArray[Any] | None:
-    """Return the classes of all parties, and warn if they seem to be coded in different ways."""
+    """Return the classes of all parties, or raise DataError if they are coded in different ways."""
     known = without_none(by_party)
     if len(known) < len(by_party):
         return None
@@ -83,7 +91,11 @@ def unite_classes(by_party: Mapping[str, NDArray[Any] | None]) -> NDArray[Any] |
     is_amount = classes.dtype.kind in "iuf" and len(classes) > MAX_INTEGER_CLASSES
     if not is_amount:
         listed = {party: own.tolist() for party, own in known.items()}
-        _compare_codings("the classes of the target", listed)
+        tests = dict.fromkeys((_is_renumbered, _is_respelled), _RENAME)
+        is_one_numbering = classes.dtype.kind in "iuf" and np.all(np.diff(classes) == 1)
+        if not is_one_numbering:
+            tests = {_shares_no_class: "number all classes consecutively", **tests}
+        _compare_codings("the classes of the target", listed, tests)
     return classes
 
 
@@ -92,11 +104,29 @@ def _spell(value: Category) -> str:
     return category_name(int(value) if isinstance(value, bool) else value)
 
 
-def _compare_codings(subject: str, by_party: Mapping[str, Sequence[Category]]) -> None:
-    """Warn if one party's values look like another coding of the others'."""
+def _compare_codings(
+    subject: str, by_party: Mapping[str, Sequence[Category]], tests: Mapping[CodingTest, str]
+) -> None:
+    """Refuse two parties whose values pass one of the ``tests``, each of which has a remedy.
+
+    Other differences get at most a warning, since parties also differ by nature.
+    """
     known = {party: drop_blank(values) for party, values in by_party.items()}
     codings = {frozenset(map(_spell, values)) for values in known.values() if values}
-    spellings = group_by(set().union(*codings), lambda name: "".join(name.casefold().split()))
+    # A party that merely lacks values of another uses that party's coding.
+    complete = [own for own in codings if not any(own < other for other in codings)]
+    party_with = {frozenset(map(_spell, values)): party for party, values in known.items()}
+    for (first, second), test in product(permutations(sorted(complete, key=sorted), 2), tests):
+        if test(first, second):
+            described = _describe(
+                {party_with[own]: known[party_with[own]] for own in (first, second)}
+            )
+            raise DataError(
+                f"{subject} are coded in different ways: {described}. If they mean the same, code "
+                f"them alike, and otherwise {tests[test]}. Then write those stores again"
+            )
+
+    spellings = group_by(set().union(*codings), _fold)
     if doubtful := {name for alike in spellings.values() if len(alike) > 1 for name in alike}:
         known = {party: sorted(doubtful.intersection(values)) for party, values in known.items()}
         finding = "differ only in case or spacing, but count as different"
@@ -104,15 +134,24 @@ def _compare_codings(subject: str, by_party: Mapping[str, Sequence[Category]]) -
         finding = "seem to be coded in different ways"
     else:
         return
-    described = (f"party {party!r} has {shorten_reprs(own)}" for party, own in known.items() if own)
     warn_at_call_site(
-        f"{subject} {finding}: {'; '.join(described)}. If they mean the same, code them alike and "
+        f"{subject} {finding}: {_describe(known)}. If they mean the same, code them alike and "
         "write those stores again",
         DataWarning,
     )
 
 
-def _is_recoded(own: frozenset[str], codings: set[frozenset[str]]) -> bool:
+def _describe(by_party: Mapping[str, Sequence[Category]]) -> str:
+    return "; ".join(
+        f"party {party!r} has {shorten_reprs(own)}" for party, own in by_party.items() if own
+    )
+
+
+def _fold(name: str) -> str:
+    return "".join(name.casefold().split())
+
+
+def _is_recoded(own: Coding, codings: set[Coding]) -> bool:
     """Whether a party has values of its own in place of the others': as many, or half of all."""
     others = frozenset[str]().union(*codings)
     n_added = len(own - others)
@@ -124,3 +163,39 @@ def _is_recoded(own: frozenset[str], codings: set[frozenset[str]]) -> bool:
     related = own.union(*(other for other in codings if other & own))
     is_apart = any(related.isdisjoint(other) for other in codings)
     return is_apart or n_added == n_lacking or 2 * n_added >= len(own)
+
+
+def _read_integers(coding: Coding) -> set[int]:
+    """Return a coding's values if all are whole numbers, and otherwise none."""
+    are_integers = all(name.removeprefix("-").isdecimal() for name in coding)
+    return set(map(int, coding)) if are_integers else set()
+
+
+def _is_renumbered(first: Coding, second: Coding) -> bool:
+    """Whether the first counts from 0 and the second from 1, or they are usual binary codings."""
+    if first in _BINARY_CODINGS and second in _BINARY_CODINGS:
+        return True
+    counted = range(len(first))
+    is_shifted = _read_integers(second) == {number + 1 for number in counted}
+    return len(first) > 1 and is_shifted and _read_integers(first) == set(counted)
+
+
+def _is_respelled(first: Coding, second: Coding) -> bool:
+    """Whether the first writes more than stray values of the second in another case or spacing."""
+    respelled = set(map(_fold, first - second)).intersection(map(_fold, second - first))
+    return len(respelled) > _MAX_STRAY_FRACTION * len(first)
+
+
+def _is_abbreviated(first: Coding, second: Coding) -> bool:
+    """Whether the first has a number or the first letters in place of each word of the second."""
+    are_alternatives = len(first) == len(second) > 1 and first.isdisjoint(second)
+    if not are_alternatives or any(map(str.isdecimal, second)):
+        return False
+    starts = sorted(map(_fold, first))
+    words = sorted(map(_fold, second))
+    return bool(_read_integers(first)) or all(map(str.startswith, words, starts))
+
+
+def _shares_no_class(first: Coding, second: Coding) -> bool:
+    """Whether two parties have several classes each, and none in common."""
+    return min(len(first), len(second)) > 1 and first.isdisjoint(second)

@@ -268,9 +268,10 @@ class OwnedDataset(JoinedDataset):
         The columns of all parties. With ``owners=`` and a cluster, computing ``X``, ``parts``,
         ``y`` or ``sample_weight`` raises `IncompatibleError`.
     y, sample_weight, ids, layout, grid, feature_names, target, classes
-        See `Dataset`. The weights come from the party that holds the target. ``ids`` are those of
-        the matched rows, or None if a ``key`` was given. Default feature names (x0, x1, ...) are
-        renumbered so that they are unique across all parties.
+        See `Dataset`. The weights come from whichever store has them; with ``owners=``, that must
+        be the one with the target. ``ids`` are those of the matched rows, or None if a ``key`` was
+        given. Default feature names (x0, x1, ...) are renumbered so that they are unique across
+        all parties.
     alignment : DataFrame
         A report on the matching, with one row per party. ``rows`` is the number of rows in the
         party's store. Of these, ``matched`` are in the joined dataset, and ``dropped`` have an id

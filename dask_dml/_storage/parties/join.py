@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import dask.array as da
 import numpy as np
+from dask.base import tokenize
 from numpy.typing import NDArray
 
 from dask_dml._partitions.blocks.block_source import needs_cluster
@@ -55,10 +56,9 @@ from dask_dml._storage.zarr.dataset import (
 from dask_dml._storage.zarr.feature_formats import working_type
 from dask_dml._storage.zarr.locations import resolve_location
 from dask_dml._utils.batches import chunk_edges, split_by_lengths
-from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.objects import group_by, join_reprs, shorten_reprs
 from dask_dml._utils.party_names import NAME_SEPARATORS
-from dask_dml.errors import DataError, DataWarning, IncompatibleError
+from dask_dml.errors import DataError, IncompatibleError
 
 if TYPE_CHECKING:
     import pandas as pd  # Imported lazily, because pandas would cost every worker 65 MB.
@@ -69,6 +69,7 @@ Result = TypeVar("Result")
 # Length of a hashed row id. With 16 bytes, the probability of a collision among 10^9 ids is 1e-21.
 HASH_BYTES = 16
 _MAX_KEY_BYTES = hashlib.blake2b.MAX_KEY_SIZE
+_MIN_COMPARED_ROWS = 100
 
 
 @dataclass(eq=False)
@@ -187,6 +188,7 @@ def join_stores(
         )
     ids = _require_ids(datasets)
     part_columns = _list_part_columns(datasets)
+    check_distinct_stores(datasets, reader.is_pinned)
     columns = join_part_columns(part_columns)
     feature_names = columns.feature_names
     parties_with_target = _select_target_parties(datasets, target)
@@ -203,15 +205,21 @@ def join_stores(
     if reader.is_pinned and target_holder is not None:  # A single row may still be predicted.
         require_enough_rows(leader, sum(row_chunks), "in common with the others")
         row_chunks = merge_tiny_chunks(row_chunks)
+
+    def digest(name: str, values: da.Array | None) -> list[str]:
+        return reader.run(name, digest_chunks, values, row_indices[name], row_chunks)
+
     if len(parties_with_target) > 1:
-        digests = {
-            name: reader.run(name, target_digests, datasets[name].y, row_indices[name], row_chunks)
-            for name in parties_with_target
-        }
+        digests = {name: digest(name, datasets[name].y) for name in parties_with_target}
         _check_agreement(digests, datasets)
-    for name, dataset in datasets.items():
-        if name != leader and dataset.sample_weight is not None:
-            logger.warning("sample weights of %r are ignored: those of %r are used", name, leader)
+    weight_holders = _select_weight_parties(datasets, leader, target, reader.is_pinned)
+    if len(weight_holders) > 1:
+        weights = {tuple(digest(name, datasets[name].sample_weight)) for name in weight_holders}
+        if len(weights) > 1:
+            raise DataError(
+                f"parties {join_reprs(weight_holders)} have different sample weights for the same "
+                "ids: write only one of their stores with sample_weight"
+            )
 
     # Put the matched rows of all parties side by side.
     matched = {
@@ -232,7 +240,7 @@ def join_stores(
         regions=(owners,),
         parts=parts,
         y=leader_rows.y,
-        sample_weight=leader_rows.sample_weight,
+        sample_weight=matched[weight_holders[0]].sample_weight if weight_holders else None,
         ids=leader_rows.ids if key is None else None,
         grid=BlockGrid(row_chunks, tuple(widths)),
         block_nbytes=tuple(round(n_rows * row_nbytes) for n_rows in row_chunks),
@@ -354,8 +362,25 @@ def _select_target_parties(datasets: Mapping[str, Dataset], requested: str | Non
     return [requested]
 
 
+def _select_weight_parties(
+    datasets: Mapping[str, Dataset], leader: str, requested: str | None, is_pinned: bool
+) -> list[str]:
+    """List the parties that may provide the weights, which must then agree on them."""
+    holders = [name for name, dataset in datasets.items() if dataset.sample_weight is not None]
+    if requested in holders:
+        return [leader]
+    if not is_pinned or holders in ([], [leader]):
+        return holders
+    if datasets[leader].y is None:  # Pinned parties can only predict then, which needs no weights.
+        return []
+    raise DataError(
+        f"there are sample weights at {join_reprs(holders)}, but with owners= they come from the "
+        f"target's store: write that of {leader!r} with sample_weight, and the others without"
+    )
+
+
 def _check_agreement(digests: Mapping[str, Sequence[str]], datasets: Mapping[str, Dataset]) -> None:
-    """Raise DataError unless all parties have the same `target_digests`."""
+    """Raise DataError unless all parties have the same `digest_chunks`."""
     first, *others = digests
     for other in others:
         pairs = zip(digests[first], digests[other], strict=True)
@@ -439,9 +464,11 @@ def read_ids(ids: da.Array, key: bytes | None) -> NDArray[Any]:
     return plain if key is None else keyed_hashes(plain, key)
 
 
-def target_digests(y: da.Array, rows: NDArray[np.int64], row_chunks: Sequence[int]) -> list[str]:
-    """Split ``y[rows]`` into chunks of the sizes ``row_chunks``, and return a digest of each."""
-    values = y.compute(scheduler="synchronous")[rows]
+def digest_chunks(
+    column: da.Array, rows: NDArray[np.int64], row_chunks: Sequence[int]
+) -> list[str]:
+    """Split ``column[rows]`` into chunks of the sizes ``row_chunks``, and digest each."""
+    values = column.compute(scheduler="synchronous")[rows]
     if values.dtype.kind in "biuf":
         values = values.astype(np.float64) + 0.0  # This turns -0.0 into 0.0, so both hash alike.
     return [
@@ -542,17 +569,31 @@ def join_classes(datasets: Mapping[str, Dataset], reader: PartyReader) -> NDArra
     return None if unlisted else united
 
 
-def check_distinct_stores(datasets: Mapping[str, Dataset], has_owners: bool) -> None:
-    """Refuse a store whose rows would count twice. Two owners may try things out on one store."""
-    for names in group_by(datasets, lambda name: datasets[name].uid).values():
+def check_distinct_stores(datasets: Mapping[str, Dataset], is_pinned: bool) -> None:
+    """Refuse a store that is listed twice, under any path or as a copy."""
+    groups = list(group_by(datasets, lambda name: datasets[name]._first_uid).values())
+    if not is_pinned:  # A copy that was written anew shows only in its rows, which parties keep.
+        comparable = [name for name, dataset in datasets.items() if _is_comparable(dataset)]
+        for alike in group_by(comparable, lambda name: datasets[name].shape).values():
+            if len(alike) > 1:
+                groups += group_by(alike, lambda name: _digest_sample(datasets[name])).values()
+    for names in groups:
         if len(names) > 1:
-            message = (
-                f"the store {datasets[names[0]].url} is listed twice, as {join_reprs(names)}, so "
-                "its rows would count twice: list each store once"
+            raise DataError(
+                f"the store {datasets[names[0]].url} is listed twice, or beside a copy, as "
+                f"{join_reprs(names)}, so its data would count twice: list each store once"
             )
-            if not has_owners:
-                raise DataError(message)
-            warn_at_call_site(message, DataWarning)
+
+
+def _is_comparable(dataset: Dataset) -> bool:
+    """Whether another store could not have the same features and target by chance."""
+    has_columns = dataset.y is not None and dataset.n_columns > 0 and not dataset.unencoded_columns
+    return has_columns and dataset.n_rows >= _MIN_COMPARED_ROWS
+
+
+def _digest_sample(dataset: Dataset) -> str:
+    sample = dataset.sample
+    return tokenize(sample.X, sample.y, sample.sample_weight)
 
 
 def check_formats(formats: Mapping[str, Mapping[str, str]]) -> None:

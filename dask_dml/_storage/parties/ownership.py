@@ -10,10 +10,9 @@ import numpy as np
 
 from dask_dml._partitions.collections.base_dataset import BaseDataset, Lookalike
 from dask_dml._partitions.collections.raw_columns import RawColumns
-from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.objects import join_reprs, shorten_reprs
 from dask_dml._utils.serialization import Encoded, decode
-from dask_dml.errors import DataError, DataWarning, IncompatibleError, StoreFormatError
+from dask_dml.errors import DataError, IncompatibleError, StoreFormatError
 
 SLICE = "model-slice"
 # When a federated model is saved per party, every party gets these entries of the model's state,
@@ -75,17 +74,21 @@ class Ownership:
                     "in the fit: open the stores in the order of the fit"
                 )
         for lookalikes in dataset._group_lookalikes():
-            self._check_order(lookalikes)
+            self._check_order(lookalikes, has_owners=dataset.parties is not None)
 
-    def _check_order(self, stores: Sequence[Lookalike]) -> None:
-        """Refuse stores that are evidently swapped, and warn if nothing tells them apart."""
+    def _check_order(self, stores: Sequence[Lookalike], has_owners: bool) -> None:
+        """Refuse stores that are evidently swapped, or that nothing tells apart."""
         unrecognized = []
         for store in stores:
             parties = [
-                party for party, words in self.store_words.items() if store.words & {party, *words}
+                party
+                for party in self.all_columns
+                if store.words & {party, *self.store_words.get(party, ())}
             ]
             if not parties and store.is_only_one_with_target and self.target in self.store_words:
                 parties = [self.target]
+            if len(parties) != 1 and has_owners and store.party in self.all_columns:
+                parties = [store.party]
             spans = {self.all_columns[party] for party in parties}
             if len(spans) != 1:
                 unrecognized.append(store.party)
@@ -96,11 +99,11 @@ class Ownership:
                     "write them with feature_names"
                 )
         if len(unrecognized) > 1:
-            warn_at_call_site(
+            raise DataError(
                 f"the stores of {shorten_reprs(unrecognized, 50)} have equally many unnamed "
-                "columns, so predictions are wrong unless they are in the order of the fit, "
-                f"{join_reprs(self.columns)}: write them with feature_names to have that checked",
-                DataWarning,
+                "columns, so nothing shows that they are in the order of the fit, "
+                f"{join_reprs(self.columns)}: put these names in their paths, or pass them as "
+                "owners=[...], or write all stores with feature_names and fit again"
             )
 
 

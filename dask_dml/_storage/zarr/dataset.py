@@ -350,6 +350,11 @@ class Dataset(BaseDataset):
         """A unique identifier of this dataset. It changes if rows are overwritten or appended."""
         return self._rows.uids[-1]
 
+    @property
+    def _first_uid(self) -> str:
+        """The `uid` before any append, which a copy of the store's files shares."""
+        return self._rows.uids[0]
+
     def __dask_tokenize__(self) -> tuple[str, str, str | None]:
         return "dask_dml.Dataset", self.uid, self.owner
 

@@ -330,11 +330,27 @@ def test_targets_of_dropped_rows_may_differ(bank, tmp_path):
     np.testing.assert_array_equal(joined.y.compute(), Y[:40])
 
 
-def test_only_the_weights_of_the_party_with_the_target_are_used(bank, tmp_path, caplog):
-    shop = write(tmp_path, "shop", sample_weight=WEIGHT)
+def test_weights_come_from_whichever_store_has_them(bank, tmp_path):
+    order = SHUFFLED["shop"]
+    shop = write(tmp_path, "shop", order, sample_weight=WEIGHT[order])
     joined = dml.open_dataset([bank, shop], join="id")
-    assert joined.sample_weight is None
-    assert "sample weights of 'shop' are ignored: those of 'bank' are used" in caplog.text
+    np.testing.assert_array_equal(joined.sample_weight.compute(), WEIGHT)
+    with pytest.raises(DataError, match="write that of 'bank' with sample_weight"):
+        dml.open_dataset([bank, shop], join="id", owners=["bank", "shop"])
+    moved = write_all(tmp_path / "moved", SHUFFLED)
+    joined = dml.open_dataset(moved, join="id", owners=list(COLUMNS))
+    np.testing.assert_array_equal(joined.sample_weight.compute(), WEIGHT)
+
+
+def test_the_weights_of_several_stores_must_agree(tmp_path):
+    bank = write(tmp_path, "bank", y=Y, sample_weight=WEIGHT)
+    shop = write(tmp_path, "shop", sample_weight=WEIGHT)
+    clinic = write(tmp_path, "clinic", sample_weight=WEIGHT[::-1])
+    with pytest.raises(DataError, match=r"different sample weights.*only one of their stores"):
+        dml.open_dataset([bank, clinic], join="id")
+    for other in (shop, write(tmp_path / "again", "clinic")):
+        joined = dml.open_dataset([bank, other], join="id")
+        np.testing.assert_array_equal(joined.sample_weight.compute(), WEIGHT)
 
 
 # -- bad input -------------------------------------------------------------------------------------

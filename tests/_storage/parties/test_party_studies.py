@@ -118,7 +118,6 @@ def test_the_join_has_the_columns_of_the_pooled_table(tmp_path, encoding, west):
 @pytest.mark.parametrize(
     ("column", "value", "message"),
     [
-        ("diabetes", "None ", "'diabetes' differ only in case or spacing.*'west' has 'None '"),
         ("diabetes", 0, "'diabetes' seem to be coded.*'west' has 0"),
         ("ill", 2, "the target seem to be coded.*'west' has 2"),
     ],
@@ -128,6 +127,11 @@ def test_a_party_that_codes_a_column_differently_is_named(tmp_path, column, valu
         open_clinics(tmp_path, table=change_west(column, value))
 
 
+def test_a_party_that_spells_a_category_differently_is_refused(tmp_path):
+    with pytest.raises(DataError, match=r"'diabetes' are coded.*'west' has 'None '"):
+        open_clinics(tmp_path, table=change_west("diabetes", "None "))
+
+
 @pytest.mark.parametrize(
     "codings", [[[0.0, 1.0], [1.0, 2.0]], [[0, 1], [0, 1, 2], [7, 8], [7, 8, 9]]]
 )
@@ -135,7 +139,7 @@ def test_other_codings_of_the_classes_are_noticed(tmp_path, codings):
     stores = [tmp_path / str(number) for number in range(len(codings))]
     for store, classes in zip(stores, codings, strict=True):
         dml.write_dataset(store, np.eye(6), np.resize(classes, 6))
-    with pytest.warns(DataWarning, match="coded in different ways"):
+    with pytest.raises(DataError, match="coded in different ways"):
         dml.open_dataset(stores, join="rows")
 
 
