@@ -20,7 +20,7 @@ from dask_dml._numerics.matrix.operations import as_dense
 from dask_dml._partitions.collections.compute import compute_tasks
 from dask_dml._partitions.collections.conversion import as_standard
 from dask_dml._utils.call_site import warn_at_call_site
-from dask_dml.errors import PerformanceWarning
+from dask_dml.errors import DataWarning, IncompatibleError
 
 
 def as_foreign_input(X: object, model: object, names: list[str] | None = None) -> Any:
@@ -95,8 +95,8 @@ def route_weights(
 ) -> dict[str, Any]:
     """Add a dataset's sample weights to the fit parameters, unless they already include weights.
 
-    Without metadata routing, they go to the last step of a pipeline. If that step takes no weights,
-    they are left out, with a warning unless the step accepts Dask data.
+    Without metadata routing, they go to the last step of a pipeline. Our own steps read them from
+    the dataset. Another model that takes none is refused, and a transformer gets a warning.
     """
     keyword = "sample_weight"
     if weights is None or any(key.endswith(keyword) for key in params):
@@ -110,10 +110,12 @@ def route_weights(
         prefix += f"{step_name}__"
     if has_fit_parameter(last_step, keyword):
         return {**params, prefix + keyword: weights}
-    if not takes_lazy_data(last_step):
-        message = (
-            f"{type(last_step).__name__}.fit takes no {keyword}, so it ignores the "
-            "dataset's weights"
+    if takes_lazy_data(last_step):
+        return dict(params)
+    problem = f"{type(last_step).__name__}.fit takes no {keyword}, but the dataset has weights"
+    if hasattr(last_step, "predict"):
+        raise IncompatibleError(
+            f"{problem}: choose a model that takes them, or fit without them, on ds.X and ds.y"
         )
-        warn_at_call_site(message, PerformanceWarning)
+    warn_at_call_site(f"{problem}, so all rows count alike", DataWarning)
     return dict(params)

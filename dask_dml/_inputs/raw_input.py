@@ -22,6 +22,9 @@ from dask_dml._utils.objects import shorten_reprs
 from dask_dml._utils.pipelines import list_first_steps
 from dask_dml.errors import DataError, DataWarning
 
+# With fewer rows for each, all categories of a batch may be new by chance, as ids are.
+_MIN_ROWS_PER_CATEGORY = 10
+
 
 def remember_raw_columns(step: BaseEstimator, dataset: BaseDataset | None) -> None:
     """Record the columns of the training data if it is a dataset that names them."""
@@ -91,7 +94,7 @@ def match_dataset(model: BaseEstimator, X: object) -> object:
     may_hold_features = not (own.encoded or set(own.names).issuperset(fitted.names))
     if fitted == own or may_hold_features:
         return X
-    _compare_columns(own, fitted, dataset.url)
+    _compare_columns(own, fitted, dataset.url, dataset.n_rows)
     return dataset._with_columns(fitted)
 
 
@@ -108,7 +111,7 @@ def read_stored_table(dataset: BaseDataset) -> Any:
     return mark_features(frame, dataset.grid.row_chunks, dataset)
 
 
-def _compare_columns(own: RawColumns, fitted: RawColumns, url: str) -> None:
+def _compare_columns(own: RawColumns, fitted: RawColumns, url: str, n_rows: int) -> None:
     if absent := sorted(set(fitted.names).difference(own.names)):
         raise DataError(
             f"{url} lacks columns that were used in fit: {shorten_reprs(absent)}. Ingest or select "
@@ -122,8 +125,10 @@ def _compare_columns(own: RawColumns, fitted: RawColumns, url: str) -> None:
     for name, categories in fitted.encoded.items():
         values = drop_blank(own.encoded[name])
         if values and fitted.get_codes(name, values).max() < 0:
-            warn_at_call_site(
+            message = (
                 f"column {name!r} of {url} has only unseen categories, {shorten_reprs(values)}: "
-                f"write them as in the training data, {shorten_reprs(drop_blank(categories))}",
-                DataWarning,
+                f"write them as in the training data, {shorten_reprs(drop_blank(categories))}"
             )
+            if n_rows >= _MIN_ROWS_PER_CATEGORY * len(values):
+                raise DataError(f"{message}, or fit without this column")
+            warn_at_call_site(message, DataWarning)

@@ -9,6 +9,7 @@ import pytest
 import statsmodels.api as sm
 from sklearn.exceptions import ConvergenceWarning
 from sklearn.naive_bayes import BernoulliNB
+from sklearn.neighbors import KNeighborsClassifier
 from sklearn.pipeline import make_pipeline
 from support.commands import call
 from support.old_stores import ingest_in_any_form
@@ -245,3 +246,29 @@ def test_a_selection_combines_with_splits_searches_and_reports(tmp_path, has_par
 def test_a_bad_selection_is_refused(columns):
     with pytest.raises(DataError, match=r"^select.*'age'"):
         ingest(NEW).select(columns)
+
+
+@pytest.mark.slow
+def test_a_store_whose_categories_are_all_unseen_is_refused(tmp_path):
+    table = pd.DataFrame({"plan": ["free", "paid"] * 20, "y": [0, 1] * 20})
+    shouted = table.assign(plan=table["plan"].str.upper())
+
+    def write(name, rows):
+        return dml.ingest(rows, tmp_path / name, "y", categorical=["plan"])
+
+    model = GaussianNB().fit(write("train", table))
+    with pytest.raises(DataError, match=r"only unseen.*write them as in the training data"):
+        model.predict(write("shouted", shouted))
+    with pytest.warns(DataWarning, match="only unseen"):
+        assert len(model.predict(write("few", shouted[:3]))) == 3
+    assert model.score(write("again", shouted.assign(plan=shouted["plan"].str.lower()))) == 1.0
+
+
+@pytest.mark.slow
+def test_a_model_that_cannot_take_the_weights_of_a_store_is_refused(tmp_path):
+    X = np.arange(20.0)[:, None]
+    ds = dml.write_dataset(tmp_path / "rows", X, X[:, 0] > 9, sample_weight=X[:, 0] + 1)
+    model = ParallelPostFit(KNeighborsClassifier(1))
+    with pytest.raises(dml.errors.IncompatibleError, match=r"takes no sample_weight.*ds\.X and"):
+        model.fit(ds)
+    assert model.fit(ds.X, ds.y).score(X, X[:, 0] > 9) == 1.0
