@@ -24,7 +24,7 @@ from dask_dml._partitions.blocks.cache.fit_cache import FitCache
 from dask_dml._partitions.blocks.cache.store import CacheReport
 from dask_dml._partitions.blocks.parties.access import packing_for_any_worker
 from dask_dml._partitions.collections.compute import compute_tasks
-from dask_dml._partitions.collections.conversion import warn_of_order
+from dask_dml._partitions.collections.row_order import check_row_order
 from dask_dml._utils.batches import iter_batches
 from dask_dml._utils.objects import group_by
 from dask_dml._utils.packing import in_one_layer, pack_tasks
@@ -58,7 +58,7 @@ def cache_data(X: object, *aligned: object) -> Iterator[list[Any]]:
 
 def _cache_collections(inputs: list[Any], cleanup: ExitStack) -> list[Any]:
     """Replace the lazy inputs with cached ones. ``cleanup`` ends the cache."""
-    warn_of_order(*inputs)
+    check_row_order(*inputs)
     opened = enumerate(map(open_if_lazy, inputs))
     # A further dataset stays one, to keep its target and weights.
     lazy = {position: each for position, each in opened if each.is_lazy and each.dataset is None}

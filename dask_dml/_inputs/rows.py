@@ -42,6 +42,7 @@ from dask_dml._partitions.collections.dask_arrays import (
     refuse_extra_dimensions,
 )
 from dask_dml._partitions.collections.indexing import PositionalIndexer
+from dask_dml._partitions.collections.row_order import check_row_order
 from dask_dml._partitions.values.dtypes import plain_values
 from dask_dml._partitions.values.names import default_names
 from dask_dml._partitions.values.targets import TargetKind, advise_on_text, check_offset
@@ -112,12 +113,14 @@ def open_rows(
     X = open_container(X, argument, reads_files=reads_files).values
     if y is not None and isinstance(X, np.memmap) and X.dtype not in FLOATS:
         X = as_chunked_array(X)  # Otherwise fit or score would convert the whole array in memory.
-    return Rows(
+    rows = Rows(
         X,
         unwrap_array(y, "y"),
         unwrap_array(sample_weight, "sample_weight"),
         coordinates=coordinates,
     )
+    check_row_order(X, rows.y, rows.sample_weight)
+    return rows
 
 
 def open_with_target(X: object, y: object) -> tuple[object, object]:

@@ -46,6 +46,7 @@ from dask_dml._partitions.collections.dask_frames import (
     open_blocks,
     partitions_of,
 )
+from dask_dml._partitions.collections.row_order import check_row_order
 from dask_dml._partitions.values.cf_encoding import mask_invalid, refuse_undecoded
 from dask_dml._partitions.values.dtypes import (
     as_pandas,
@@ -57,11 +58,10 @@ from dask_dml._partitions.values.dtypes import (
 )
 from dask_dml._partitions.values.masks import fill_masked_chunks, widen_and_fill
 from dask_dml._partitions.values.nested import is_nested
-from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.lazy_import import get_imported_class
 from dask_dml._utils.objects import get_library, without_none
 from dask_dml._utils.typing import Array
-from dask_dml.errors import DataError, DataWarning
+from dask_dml.errors import DataError
 
 
 def unwrap_array(values: Any, argument: str) -> Any:
@@ -140,34 +140,6 @@ def unwrap_if_array(values: object, argument: str) -> Any:
     """Like `unwrap_array`, but leave tables and all other values as they are."""
     is_array = isinstance(values, np.ndarray) or hasattr(values, "chunks")
     return unwrap_array(values, argument) if is_array else values
-
-
-def warn_of_order(*given: object) -> None:
-    """Warn if in-memory values are passed together with a shuffled dask frame.
-
-    Their rows are matched by position, but the row order of such a frame is not reproducible.
-    """
-    frames = [
-        values.encoding.frame if isinstance(values, EncodedRows) else values
-        for values in given
-        if has_partitions(values)
-    ]
-    mixes_frames_and_memory = bool(frames) and any(map(_has_rows_in_memory, given))
-    if not mixes_frames_and_memory:
-        return
-    from dask_dml._compat.dask import has_arbitrary_order
-
-    if any(map(has_arbitrary_order, frames)):
-        warn_at_call_site(
-            "values in memory are paired by position with a dask frame whose rows were shuffled, "
-            "by a merge for example. Their order can differ in each computation, so rows may get "
-            "the wrong values: pass lazy columns of the same frame, or persist it first",
-            DataWarning,
-        )
-
-
-def _has_rows_in_memory(values: object) -> bool:
-    return not (values is None or isinstance(values, Real) or is_dask_collection(values))
 
 
 def is_frame(values: object) -> bool:
@@ -249,7 +221,7 @@ def lazy_arrays(**given: object) -> dict[str, da.Array]:
     each. X becomes a numeric matrix; a DataError lists any non-numeric columns. Arguments that are
     None are omitted from the result. Arrays made from frames usually have unknown chunk sizes.
     """
-    warn_of_order(*given.values())
+    check_row_order(*given.values())
     arrays: dict[str, da.Array] = {}
     frames: dict[str, FramePartitions] = {}
     scalars: dict[str, Real] = {}
@@ -419,7 +391,7 @@ def compute_columns(**given: object) -> dict[str, NDArray[Any]]:
     columns = {
         name: unwrap_array(values, name) for name, values in given.items() if values is not None
     }
-    warn_of_order(*columns.values())
+    check_row_order(*columns.values())
 
     lazy = {name: values for name, values in columns.items() if is_dask_collection(values)}
     chunks = _compute_row_chunks(lazy_arrays(**lazy)) if lazy else {}

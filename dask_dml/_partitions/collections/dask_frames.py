@@ -55,6 +55,8 @@ DaskCollection: TypeAlias = "da.Array | DaskFrame"
 Converter: TypeAlias = Callable[[Any], Any] | Delayed
 # What the user gave. Bags count as files, since they have partitions but no index.
 GivenAs: TypeAlias = Literal["frame", "files", "array"]
+# This starts the name of a layer in the graph of any array that we compute from a shuffled frame.
+SHUFFLED_LAYER = "shuffled-partitions-"
 
 
 def is_dask_frame(values: object) -> bool:
@@ -500,10 +502,11 @@ def arrays_from_partitions(given: dict[str, FramePartitions]) -> dict[str, da.Ar
     Frames with the same number of partitions are converted together, in one task per partition. A
     partition that several frames depend on is computed only once.
     """
-    from dask_dml._compat.dask import extract_tasks
+    from dask_dml._compat.dask import extract_tasks, has_arbitrary_order
 
     groups = _group_by_partitioning(given)
-    layer_name = "partitions-" + tokenize(groups)
+    is_shuffled = any(has_arbitrary_order(each.frame, reads_keys=False) for each in given.values())
+    layer_name = (SHUFFLED_LAYER if is_shuffled else "partitions-") + tokenize(groups)
     tasks: dict[Key, Any] = {}
     # Each task converts one partition of all frames in a group, and returns a list of blocks.
     converted_keys = []

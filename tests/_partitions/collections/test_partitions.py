@@ -10,6 +10,7 @@ import pytest
 from dask.dataframe.io.parquet.arrow import ArrowDatasetEngine
 
 from dask_dml._compat.dask import freeze_partitions, share_source
+from dask_dml.errors import DataError
 from dask_dml.linear_model import Ridge
 from dask_dml.model_selection import cross_val_score, train_test_split
 from dask_dml.preprocessing import TableVectorizer
@@ -118,11 +119,11 @@ def test_only_the_columns_in_use_are_read(folder, monkeypatch):
 
 
 @pytest.mark.slow
-def test_values_in_memory_beside_a_shuffled_frame_give_a_warning(folder):
+def test_values_in_memory_beside_a_shuffled_frame_are_refused(folder):
     frame = dd.read_parquet(folder)
     keys = pd.DataFrame({"key": range(7)})
     merged = frame.merge(dd.from_pandas(keys, npartitions=3), on="key")
-    with pytest.warns(UserWarning, match="rows were shuffled"):
+    with pytest.raises(DataError, match="Dask has shuffled"):
         Ridge().fit(merged[["a"]], np.zeros(400))
     for fixed in (frame.merge(keys, on="key"), merged.persist(), train_test_split(merged)[0]):
         Ridge().fit(fixed[["a"]], fixed["y"].compute())
