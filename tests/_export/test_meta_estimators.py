@@ -14,7 +14,14 @@ from sklearn.metrics import f1_score, make_scorer
 from sklearn.model_selection import FixedThresholdClassifier, TunedThresholdClassifierCV
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import FunctionTransformer, PowerTransformer
-from support.databases import assert_exports_agree, run_everywhere
+from support.databases import (
+    assert_exports_agree,
+    open_duckdb,
+    open_sqlite,
+    run_onnx,
+    split_result,
+    write_query,
+)
 
 import dask_dml as dml
 from dask_dml.ensemble import HistGradientBoostingClassifier, RandomForestClassifier
@@ -102,9 +109,13 @@ def test_nested_wrappers_around_a_fitted_pipeline(tmp_path):
 
 def test_a_threshold_decides_nothing_without_a_probability(tmp_path):
     model = FixedThresholdClassifier(LogisticRegression().fit(TABLE[["debt"]], LOANS))
-    onnx, *databases = run_everywhere(model, pd.DataFrame({"debt": [-3, np.nan]}), tmp_path)
-    assert onnx[0].tolist() == ["good", "bad"]
-    assert [pd.isna(outputs[0]).tolist() for outputs in databases] == [[False, True]] * 2
+    rows = pd.DataFrame({"debt": [-3, np.nan]})
+    with pytest.raises(Exception, match="fill in or drop such rows"):
+        run_onnx(model, rows, tmp_path)
+    for dialect, open_database in {"duckdb": open_duckdb, "sqlite": open_sqlite}.items():
+        with open_database(rows) as run:
+            labels, _ = split_result(run(write_query(model, tmp_path, dialect)))
+        assert pd.isna(labels).tolist() == [False, True]
 
 
 @pytest.mark.parametrize("shape", [(300,), (300, 1), (300, 2)])

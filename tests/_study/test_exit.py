@@ -397,3 +397,13 @@ def test_a_false_total_ends_in_a_result_or_an_error(clinics, monkeypatch, seed):
     monkeypatch.setattr(Exit, "add", add_falsely)
     for result in run_study(main, clinics).results.values():
         assert isinstance(result, dict | ValueError | dml.errors.DaskDMLError)
+
+
+@pytest.mark.slow
+def test_sites_that_code_the_target_differently_stop_before_any_sum(tmp_path):
+    table = PATIENTS.assign(ill=PATIENTS["ill"] + (PATIENTS["site"] == "west"))
+    with pytest.raises(dml.errors.DataError, match="coded in different ways"):
+        open_clinics(tmp_path, table=table)
+    study = run_study(lambda ds: LogisticRegression().fit(ds), tmp_path, allow=[])
+    assert any("'west' has 1, 2" in error for error in study.list_errors())
+    assert not any("sums" in line["sent"] for log in study.logs.values() for line in log)

@@ -28,7 +28,9 @@ def check_row_order(*given: object) -> None:
         for values in given
         if is_dask_collection(values) or _count_rows(values) is not None
     ]
-    if len(inputs) > 1 and _mixes_orders(inputs):
+    # The keys of a sort are read only if ties in them would matter.
+    is_in_doubt = len(inputs) > 1 and _mixes_orders(inputs, has_ties=True)
+    if is_in_doubt and _mixes_orders(inputs, has_ties=None):
         raise DataError(
             "the inputs are paired by position, but some are lazy rows that Dask has shuffled, as "
             "in a merge or a sort with ties, and whose order differs in each computation: pass "
@@ -37,13 +39,13 @@ def check_row_order(*given: object) -> None:
         )
 
 
-def _mixes_orders(inputs: list[Any]) -> bool:
+def _mixes_orders(inputs: list[Any], has_ties: bool | None) -> bool:
     if all(map(is_dask_frame, inputs)):
         from dask_dml._compat.dask import share_source
 
         if share_source(inputs):
             return False
-    frozen = list(filter(_is_frozen_shuffle, inputs))
+    frozen = [values for values in inputs if _is_frozen_shuffle(values, has_ties)]
     on_disk = list(filter(_is_disk_shuffle, inputs))
     if frozen and on_disk:
         return True
@@ -57,7 +59,7 @@ def _mixes_orders(inputs: list[Any]) -> bool:
     return bool(lengths) and _count_lazy_rows(shuffled) in lengths
 
 
-def _is_frozen_shuffle(values: object) -> bool:
+def _is_frozen_shuffle(values: object, has_ties: bool | None) -> bool:
     """Whether values are a shuffled frame, or an array that we have computed from one."""
     if isinstance(values, da.Array):
         return any(str(name).startswith(SHUFFLED_LAYER) for name in values.dask.layers)
@@ -65,7 +67,7 @@ def _is_frozen_shuffle(values: object) -> bool:
         return False
     from dask_dml._compat.dask import has_arbitrary_order
 
-    return has_arbitrary_order(values)
+    return has_arbitrary_order(values, has_ties)
 
 
 def _is_disk_shuffle(values: object) -> bool:

@@ -23,9 +23,11 @@ from dask_dml._utils.objects import group_by, shorten_reprs, without_none
 from dask_dml.errors import DataError, DataWarning
 
 Coding: TypeAlias = frozenset[str]  # a party's values, as `_spell` writes them
-CodingTest: TypeAlias = Callable[[Coding, Coding], bool]
+# Tests for two codings of the same thing, each with the advice for a false alarm.
+Remedies: TypeAlias = Mapping[Callable[[Coding, Coding], bool], str]
 
 _BINARY_CODINGS = ({"0", "1"}, {"1", "2"}, {"-1", "1"})
+_MAX_CODING_SIZE = 1_000  # More values are ids, and too many to compare for each pair of parties.
 _MAX_STRAY_FRACTION = 0.1
 _RENAME = "give them distinct names as text"
 
@@ -36,7 +38,7 @@ def unite_columns(by_party: Mapping[str, RawColumns]) -> RawColumns:
     if any(other != first for other in others):
         check_same_columns(by_party)
     united = {}
-    tests = dict.fromkeys((_is_renumbered, _is_respelled, _is_abbreviated), _RENAME)
+    tests: Remedies = dict.fromkeys((_is_renumbered, _is_respelled, _is_abbreviated), _RENAME)
     for column in first.encoded:
         categories = {party: own.encoded[column] for party, own in by_party.items()}
         _compare_codings(f"the categories of column {column!r}", categories, tests)
@@ -91,7 +93,7 @@ def unite_classes(by_party: Mapping[str, NDArray[Any] | None]) -> NDArray[Any] |
     is_amount = classes.dtype.kind in "iuf" and len(classes) > MAX_INTEGER_CLASSES
     if not is_amount:
         listed = {party: own.tolist() for party, own in known.items()}
-        tests = dict.fromkeys((_is_renumbered, _is_respelled), _RENAME)
+        tests: Remedies = dict.fromkeys((_is_renumbered, _is_respelled), _RENAME)
         is_one_numbering = classes.dtype.kind in "iuf" and np.all(np.diff(classes) == 1)
         if not is_one_numbering:
             tests = {_shares_no_class: "number all classes consecutively", **tests}
@@ -105,16 +107,17 @@ def _spell(value: Category) -> str:
 
 
 def _compare_codings(
-    subject: str, by_party: Mapping[str, Sequence[Category]], tests: Mapping[CodingTest, str]
+    subject: str, by_party: Mapping[str, Sequence[Category]], tests: Remedies
 ) -> None:
-    """Refuse two parties whose values pass one of the ``tests``, each of which has a remedy.
+    """Refuse two parties whose values pass one of the ``tests``.
 
     Other differences get at most a warning, since parties also differ by nature.
     """
     known = {party: drop_blank(values) for party, values in by_party.items()}
     codings = {frozenset(map(_spell, values)) for values in known.values() if values}
     # A party that merely lacks values of another uses that party's coding.
-    complete = [own for own in codings if not any(own < other for other in codings)]
+    short = [own for own in codings if len(own) <= _MAX_CODING_SIZE]
+    complete = [own for own in short if not any(own < other for other in codings)]
     party_with = {frozenset(map(_spell, values)): party for party, values in known.items()}
     for (first, second), test in product(permutations(sorted(complete, key=sorted), 2), tests):
         if test(first, second):

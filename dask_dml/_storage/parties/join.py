@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import dask.array as da
 import numpy as np
-from dask.base import tokenize
 from numpy.typing import NDArray
 
 from dask_dml._partitions.blocks.block_source import needs_cluster
@@ -69,7 +68,6 @@ Result = TypeVar("Result")
 # Length of a hashed row id. With 16 bytes, the probability of a collision among 10^9 ids is 1e-21.
 HASH_BYTES = 16
 _MAX_KEY_BYTES = hashlib.blake2b.MAX_KEY_SIZE
-_MIN_COMPARED_ROWS = 100
 
 
 @dataclass(eq=False)
@@ -188,7 +186,7 @@ def join_stores(
         )
     ids = _require_ids(datasets)
     part_columns = _list_part_columns(datasets)
-    check_distinct_stores(datasets, reader.is_pinned)
+    check_distinct_stores(datasets)
     columns = join_part_columns(part_columns)
     feature_names = columns.feature_names
     parties_with_target = _select_target_parties(datasets, target)
@@ -490,7 +488,7 @@ def join_rows(
         require_features(dataset)
         if reader.is_pinned:
             require_enough_rows(name, dataset.n_rows, "in its store")
-    check_distinct_stores(opened, reader.is_pinned)
+    check_distinct_stores(opened)
     table = join_tables(datasets)
     # A column that is text in any store is text in all.
     unencoded = {name for dataset in datasets for name in dataset.unencoded_columns}
@@ -569,31 +567,14 @@ def join_classes(datasets: Mapping[str, Dataset], reader: PartyReader) -> NDArra
     return None if unlisted else united
 
 
-def check_distinct_stores(datasets: Mapping[str, Dataset], is_pinned: bool) -> None:
-    """Refuse a store that is listed twice, under any path or as a copy."""
-    groups = list(group_by(datasets, lambda name: datasets[name]._first_uid).values())
-    if not is_pinned:  # A copy that was written anew shows only in its rows, which parties keep.
-        comparable = [name for name, dataset in datasets.items() if _is_comparable(dataset)]
-        for alike in group_by(comparable, lambda name: datasets[name].shape).values():
-            if len(alike) > 1:
-                groups += group_by(alike, lambda name: _digest_sample(datasets[name])).values()
-    for names in groups:
+def check_distinct_stores(datasets: Mapping[str, Dataset]) -> None:
+    """Refuse a store that is listed twice, under any path or as a copy of its files."""
+    for names in group_by(datasets, lambda name: datasets[name]._first_uid).values():
         if len(names) > 1:
             raise DataError(
                 f"the store {datasets[names[0]].url} is listed twice, or beside a copy, as "
                 f"{join_reprs(names)}, so its data would count twice: list each store once"
             )
-
-
-def _is_comparable(dataset: Dataset) -> bool:
-    """Whether another store could not have the same features and target by chance."""
-    has_columns = dataset.y is not None and dataset.n_columns > 0 and not dataset.unencoded_columns
-    return has_columns and dataset.n_rows >= _MIN_COMPARED_ROWS
-
-
-def _digest_sample(dataset: Dataset) -> str:
-    sample = dataset.sample
-    return tokenize(sample.X, sample.y, sample.sample_weight)
 
 
 def check_formats(formats: Mapping[str, Mapping[str, str]]) -> None:

@@ -36,7 +36,7 @@ def join_regions(regions: Sequence[OwnedDataset], reader: PartyReader) -> OwnedD
     check_same_columns({_name(region): region._raw_columns for region in regions})
     regions = [_order_like(region, first) for region in regions]
     target_stores = {region.target_party.name: region.target_party.dataset for region in regions}
-    check_distinct_stores(target_stores, reader.is_pinned)
+    check_distinct_stores(target_stores)
 
     parts = []
     part_columns = []

@@ -99,18 +99,15 @@ def test_categories_of_a_partys_own_and_stray_spellings_are_kept(tmp_path, codin
         ("spelling", "id", None),
         ("copy", "rows", SITES),
         ("appended", "rows", None),
-        ("rewritten", "rows", None),
     ],
 )
 def test_a_store_that_is_listed_twice_is_refused(tmp_path, form, join, owners):
     X = np.random.default_rng(0).normal(size=(200, 2))
     ids = np.arange(200)
     store = tmp_path / "north"
-    dataset = dml.write_dataset(store, X, X[:, 0] > 0, ids=ids)
+    dml.write_dataset(store, X, X[:, 0] > 0, ids=ids)
     second = f"{store}/../north/" if form == "spelling" else tmp_path / "south"
-    if form == "rewritten":
-        dataset.repartition(second, "horizontal", chunks=50)
-    elif form != "spelling":
+    if form != "spelling":
         shutil.copytree(store, second)
     if form == "appended":
         dml.write_dataset(second, -X, X[:, 0] < 0, ids=ids + 200, append=True)
