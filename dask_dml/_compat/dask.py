@@ -57,8 +57,7 @@ with internals_of("dask"):
         are_co_aligned,
     )
     from dask.dataframe.dask_expr._indexing import LocAlign
-    from dask.dataframe.dask_expr._merge import Merge
-    from dask.dataframe.dask_expr._reductions import DropDuplicates
+    from dask.dataframe.dask_expr._merge import BroadcastJoin, HashJoinP2P
     from dask.dataframe.dask_expr._repartition import Repartition
     from dask.dataframe.dask_expr._shuffle import SetIndex, ShuffleBase, SortValues
     from dask.dataframe.dask_expr.io.parquet import ReadParquetFSSpec, ReadParquetPyarrowFS
@@ -243,8 +242,11 @@ def map_to_delayed(
     return [Delayed(key, graph, layer=name) for key in mapped.__dask_keys__()]
 
 
-def has_arbitrary_order(frame: Any) -> bool:
-    """Whether a frame involves a shuffle, so that its row order can vary between computations."""
+def has_arbitrary_order(frame: Any, has_ties: bool | None = None) -> bool:
+    """Whether a frame involves a shuffle, so that its row order can vary between computations.
+
+    A sort leaves only its ties in an arbitrary order. Its keys are read if ``has_ties`` is None.
+    """
     nodes = [frame.expr]
     seen = set()
     while nodes:
@@ -255,13 +257,36 @@ def has_arbitrary_order(frame: Any) -> bool:
         if node._name in seen or is_split_output:
             continue
         seen.add(node._name)
-        if isinstance(node, ShuffleBase | DropDuplicates):
-            return True
-        # A merge needs no shuffle if one side has a single partition.
-        if isinstance(node, Merge) and min(count_partitions(side) for side in inputs) > 1:
+        if isinstance(node, SetIndex | SortValues):
+            if not (_has_ties(node) if has_ties is None else has_ties):
+                continue
+            if node.frame.npartitions > 1:
+                return True
+        elif _adds_shuffle(node):
             return True
         nodes += inputs
     return False
+
+
+def _has_ties(sort: Expr) -> bool:
+    if isinstance(sort, SetIndex):
+        keys = new_collection(sort.other)
+    else:
+        keys = new_collection(sort.frame)[sort.by]
+    return bool(keys.compute().duplicated().any())
+
+
+def _adds_shuffle(node: Expr) -> bool:
+    """Whether Dask's plan shuffles for this step. A merge of aligned indexes needs no shuffle."""
+
+    def list_shuffles(expression: Expr) -> set[str]:
+        shuffles = ShuffleBase | BroadcastJoin | HashJoinP2P
+        steps = expression.lower_completely().walk()
+        return {step._name for step in steps if isinstance(step, shuffles)}
+
+    if _shuffle_parameter(node) is None:
+        return False
+    return bool(list_shuffles(node).difference(*map(list_shuffles, node.dependencies())))
 
 
 def source_metas(frame: Any) -> list[Any]:

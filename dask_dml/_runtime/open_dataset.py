@@ -119,14 +119,15 @@ def open_dataset(
         a pinned party has fewer than three rows.
     DataError
         If ids are missing, duplicated, of different types or have no matches, if two parties have a
-        column with the same name or disagree on the target, or if no party has columns. With
-        ``join="rows"``, if the stores differ in their columns, float types, sample shapes, type of
-        target or weights, or if one is listed twice.
+        column with the same name or disagree on the target or the weights, if no party has
+        columns, or if a store is listed twice. With ``join="rows"``, if the stores differ in their
+        columns, float types, sample shapes, type of target or weights, or evidently in the coding
+        of classes or categories.
 
     Warns
     -----
     DataWarning
-        With ``join="rows"``, if one party's classes or categories look like another coding.
+        With ``join="rows"``, if one party's classes or categories might be another coding.
 
     Notes
     -----

@@ -36,10 +36,10 @@ from dask_dml._partitions.collections.conversion import (
     lazy_arrays,
     refuse_missing,
     unwrap_array,
-    warn_of_order,
 )
 from dask_dml._partitions.collections.coordinates import check_same_coordinates, check_same_rows
 from dask_dml._partitions.collections.dask_arrays import is_federated, known_lengths
+from dask_dml._partitions.collections.row_order import check_row_order
 from dask_dml._partitions.values.dtypes import plain_values
 from dask_dml._utils.batches import (
     batch_slices,
@@ -423,7 +423,7 @@ def open_columns(**given: Any) -> dict[str, Any]:
     check_same_coordinates(**given)
     check_same_rows(*given.values())
     given = {name: unwrap_array(values, name) for name, values in given.items()}
-    warn_of_order(*given.values())
+    check_row_order(*given.values())
     lazy = lazy_arrays(
         **{name: column for name, column in given.items() if is_dask_collection(column)}
     )

@@ -35,7 +35,6 @@ from dask_dml._partitions.collections.base_dataset import BaseDataset
 from dask_dml._partitions.collections.conversion import (
     compute_columns,
     unwrap_array,
-    warn_of_order,
 )
 from dask_dml._partitions.collections.coordinates import check_same_rows, read_coordinates
 from dask_dml._partitions.collections.dask_frames import count_rows, freeze_frames
@@ -51,6 +50,7 @@ from dask_dml._partitions.collections.indexing import (
     prepare_for_indexing,
     take,
 )
+from dask_dml._partitions.collections.row_order import check_row_order
 from dask_dml._partitions.collections.selection import RowSet, order_by_code
 from dask_dml._partitions.values.dtypes import SortKey
 from dask_dml._runtime.study import require_seed
@@ -162,7 +162,7 @@ def train_test_split(
         fractions = _resolve_fractions(test_size, train_size)
         return _split_frames(opened, rule, key, fractions=fractions, seed=seed)
 
-    warn_of_order(*opened, key)
+    check_row_order(*opened, key)
     opened = prepare_for_indexing(opened)
     (key,) = freeze_together([key])
     sizes = {"test_size": test_size, "train_size": train_size}

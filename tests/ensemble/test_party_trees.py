@@ -225,8 +225,14 @@ def test_swapped_stores_whose_columns_look_alike_are_noticed(tmp_path, estimator
         np.testing.assert_array_equal(predict(paths), model.predict(dataset))
         with pytest.raises(DataError, match=r"a store of party '.*in the order of the fit"):
             predict(paths[::-1])
-    with pytest.warns(DataWarning, match="wrong unless they are in the order of the fit"):
-        predict(write("one", "another"))
+    uploads = write("one", "another")
+    with pytest.raises(DataError, match="put these names in their paths, or pass them as owners"):
+        model.predict(dml.open_dataset(uploads, join="id"))
+    names = list(model.owner_columns_)
+    declared = dml.open_dataset(uploads, join="id", owners=names)
+    renamed = dml.open_dataset(write(*(f"new/{name}" for name in names)), join="id")
+    for new in (declared, renamed):
+        np.testing.assert_array_equal(model.predict(new), model.predict(dataset))
 
 
 @pytest.mark.parametrize(
