@@ -22,6 +22,7 @@ from dask_dml._partitions.collections.file_parts import ParquetPart
 from dask_dml._tables.readers.read_frame import are_table_files, open_for_model
 from dask_dml._utils.objects import join_reprs
 from dask_dml.errors import DataError, IncompatibleError
+from dask_dml.metrics._nested_models import copy_for_blocks
 
 # Runtimes differ in the last bit of functions and sums, which may tip a rounding to float32.
 _RELATIVE_TOLERANCE = 1e-6
@@ -105,10 +106,11 @@ def _predict(pipeline: BaseEstimator, graph: Graph, rows: pd.DataFrame) -> dict[
     methods = ["predict" if hasattr(pipeline, "predict") else "transform"]
     if graph.outputs.probabilities:
         methods.append("predict_proba")
+    lenient = copy_for_blocks(pipeline)  # A whole column of blanks is a fair test.
     # A model that was fitted on an array is exported with the names x0, x1 and so on.
     with filtering_warnings("ignore", "X has feature names"):
         try:
-            return {method: np.asarray(getattr(pipeline, method)(rows)) for method in methods}
+            return {method: np.asarray(getattr(lenient, method)(rows)) for method in methods}
         except (TypeError, ValueError) as error:
             raise DataError(f"the model cannot predict the rows in check: {error}") from error
 

@@ -64,7 +64,7 @@ def assert_query_agrees(request, tmp_path):
 @pytest.mark.parametrize("zone", [None, "Europe/Athens"])
 def test_times_are_read_as_in_python(assert_query_agrees, zone):
     times = TIMES.dt.tz_localize("UTC").dt.tz_convert(zone)
-    model = make_pipeline(TableVectorizer(), Ridge()).fit(times.to_frame("at"), Y)
+    model = make_pipeline(TableVectorizer(on_mismatch="warn"), Ridge()).fit(times.to_frame("at"), Y)
     columns = {
         "text": pd.Series(ISO_TEXTS),
         "timestamp": TIMES,

@@ -194,8 +194,9 @@ def test_wrappers_match_categories_by_name(wrap, encoding):
 def test_blanks_that_training_lacks_are_unseen():
     model = GaussianNB().fit(ingest(PATIENTS[30:]))
     rows = [NEW.iloc[0].to_dict() | {"arm": arm} for arm in (None, "unseen", "other")]
-    with pytest.warns(DataWarning, match="only unseen"):
+    with pytest.raises(DataError, match="only unseen"):
         model.predict(PATIENTS.assign(arm="Drug"))
+    assert len(model.predict(PATIENTS[30:40].assign(arm="new"))) == 10
     blank, unseen, other = model.predict_proba(rows)[:, 1]
     assert blank == unseen != other
 

@@ -59,10 +59,10 @@ def make_encoder(columns: RawColumns, kind: type[TableEncoder] = TableEncoder) -
 
 def make_check(columns: RawColumns, is_partial: bool) -> BatchCheck:
     """Return a check that refuses columns of unreadable numbers or without a known category."""
-    # A store does not record how often its numbers are missing.
-    schema = {
-        name: ColumnSchema(missing=0.0 if name in columns.encoded else 1.0, rare=0.0)
-        for name in columns.names
-    }
+    # A store records neither how often its numbers are missing, nor which categories are rare. The
+    # more categories a column has, the more likely are new ones.
+    schema = dict.fromkeys(columns.names, ColumnSchema(missing=1.0, rare=0.0))
+    for name, categories in columns.encoded.items():
+        schema[name] = ColumnSchema(missing=0.0, rare=1.0 - 1.0 / max(len(categories), 1))
     remedy = "Correct it, or fit again. A pipeline with a TableVectorizer can be told to accept it"
     return BatchCheck(schema, "auto", is_partial, remedy)
