@@ -31,6 +31,7 @@ from dask_dml._engine.query import A, Query, Step
 from dask_dml._fit_wrapper import FitsNearWorkers
 from dask_dml._inputs.containers import FloatType, RowFunction, container_of, open_container
 from dask_dml._inputs.coordinates import check_coordinates
+from dask_dml._inputs.encoded_features import check_target_means
 from dask_dml._inputs.raw_input import read_like_training
 from dask_dml._inputs.rows import Rows, get_parties, open_rows
 from dask_dml._inputs.set_output import RowTransformer
@@ -57,7 +58,6 @@ from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.param_validation import check_parameters, with_parameters, wrong_argument
 from dask_dml._utils.paths import without_secrets
 from dask_dml._utils.typing import Array
-from dask_dml.core._encoded_features import check_target_means
 from dask_dml.core._features import FeatureSchema
 from dask_dml.core._resumption import Resumption
 from dask_dml.core._run import FitSettings, Run, open_run, open_single_pass

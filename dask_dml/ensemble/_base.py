@@ -21,6 +21,7 @@ from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.executor import Executor
 from dask_dml._engine.query import Block
 from dask_dml._inputs.coordinates import check_coordinates
+from dask_dml._inputs.encoded_features import check_features_for_trees
 from dask_dml._inputs.raw_input import read_like_training, remember_raw_columns
 from dask_dml._inputs.rows import Rows, open_rows
 from dask_dml._numerics.loss.losses import LinkFunction, Loss
@@ -65,7 +66,6 @@ from dask_dml._utils.param_validation import (
 from dask_dml._utils.serialization import get_fields, require
 from dask_dml._utils.threads import HelperThreads
 from dask_dml._utils.typing import Array
-from dask_dml.core._encoded_features import check_features_for_trees
 from dask_dml.core._estimator import Estimator, RunParameters, WeightedClasses
 from dask_dml.core._scoring import score_predictions
 from dask_dml.ensemble._binning import (

@@ -19,12 +19,12 @@ from sklearn.base import BaseEstimator, clone
 from sklearn.utils.validation import has_fit_parameter
 
 from dask_dml._compat.sklearn import safe_indexing
+from dask_dml._inputs.encoded_features import list_averaged_columns
 from dask_dml._monitoring.stages import report_stage
 from dask_dml._partitions.values.dtypes import category_name, factorize
 from dask_dml._partitions.values.parse_warnings import MIN_NAMED_ROWS
 from dask_dml._utils.arrays import locate_largest
 from dask_dml._utils.typing import Array
-from dask_dml.core._encoded_features import list_averaged_columns
 from dask_dml.errors import IncompatibleError
 from dask_dml.inspection._error_analysis import RARE_SHARE
 from dask_dml.inspection._evaluation_pass import (

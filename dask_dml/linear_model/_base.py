@@ -16,6 +16,7 @@ from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.solver import BIASED, CONVERGED, NO_OPTIMUM, STALLED, VANISHED
 from dask_dml._engine.working_set import RenumberColumns
+from dask_dml._inputs.encoded_features import list_hidden_target_means
 from dask_dml._inputs.rows import open_rows
 from dask_dml._numerics.matrix.keyed import pack_keys, spread
 from dask_dml._partitions.blocks.block_source import Source, has_csr_blocks
@@ -31,7 +32,6 @@ from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.objects import shorten_reprs
 from dask_dml._utils.param_validation import Count, PositiveOrInf, with_parameters
 from dask_dml._utils.typing import Array
-from dask_dml.core._encoded_features import list_hidden_target_means
 from dask_dml.core._estimator import RunParameters, WeightedClasses
 from dask_dml.core._run import Run
 from dask_dml.errors import DataWarning, IncompatibleError

@@ -14,13 +14,13 @@ import numpy as np
 from numpy.typing import DTypeLike
 from sklearn.utils.validation import check_is_fitted
 
+from dask_dml._inputs.encoded_features import list_averaged_columns
 from dask_dml._partitions.collections.dask_frames import as_predictions
 from dask_dml._partitions.values.targets import TargetKind
 from dask_dml._runtime.supervision import supervised
 from dask_dml._utils.arrays import squeeze_outputs
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.objects import shorten_reprs
-from dask_dml.core._encoded_features import list_averaged_columns
 from dask_dml.core._estimator import Estimator
 from dask_dml.core._scoring import score_predictions
 from dask_dml.errors import DataWarning, IncompatibleError
