@@ -19,6 +19,7 @@ from dask_dml._cli.common import (
 )
 from dask_dml._cli.inputs import open_files, open_inputs, refuse_filter
 from dask_dml._cli.model_commands import parse_pos_label, pos_label_option
+from dask_dml._cli.on_mismatch import load_with_on_mismatch, on_mismatch_option
 from dask_dml._export.dialects import DIALECTS
 from dask_dml._export.files import export
 from dask_dml._storage.models.persistence import load_model
@@ -72,6 +73,7 @@ def export_command(model: str, out: str, overwrite: bool, **options: Any) -> Non
 @click.option("--title", help="Title of the report.")
 @filter_option
 @pos_label_option
+@on_mismatch_option
 @cluster_options
 @overwrite_option
 @output_options
@@ -82,6 +84,7 @@ def report_command(
     target: str | None,
     title: str | None,
     pos_label: str | None,
+    on_mismatch: str | None,
     overwrite: bool,
 ) -> None:
     """Write a report on a saved MODEL, with its metrics, important columns and errors.
@@ -89,7 +92,7 @@ def report_command(
     SOURCE is the test set: a dataset, or CSV or Parquet files.
     """
     check_output_free(out, overwrite)
-    fitted = load_model(model)
+    fitted = load_with_on_mismatch(model, on_mismatch)
     label = parse_pos_label(pos_label, fitted)
     use_cluster()
     if are_table_files(sources):

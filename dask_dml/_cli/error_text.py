@@ -45,8 +45,8 @@ def format_for_command(message: object, command: click.Command | None) -> str:
     for option in options:
         if isinstance(option, click.Option):
             name = _ARGUMENTS.get(option.opts[0], option.name)
-            # The value is True, an ellipsis, a quoted string or a list.
-            argument_pattern = rf"\b{name}=(True|\.\.\.|'[^']*'|\[[^\]]*\])"
+            # The value is True, an ellipsis, a quoted string, a list, or a dict with one entry.
+            argument_pattern = rf"\b{name}=(True|\.\.\.|'[^']*'|\[[^\]]*\]|\{{[^}}]*\}})"
             text = re.sub(argument_pattern, partial(_as_option, option), text)
     text = re.sub(r"\w+\((--[^()]*)\)", r"\1", text)  # "Class(--x y)" becomes "--x y".
     return text.replace("pass --", "use --")
@@ -61,8 +61,10 @@ def _as_option(option: click.Option, argument: re.Match[str]) -> str:
     if literal == "...":
         return f"{flag} {option.metavar or literal}"
     values = re.findall(r"'([^']*)'", literal) or ["..."]
+    if literal.startswith("{"):
+        values = ["=".join(values)]
     words = []
     for value in values:
-        needs_quotes = re.fullmatch(r"[\w.-]+", value) is None
+        needs_quotes = re.fullmatch(r"[\w.=-]+", value) is None
         words += [flag, repr(value) if needs_quotes else value]
     return " ".join(words)

@@ -23,11 +23,11 @@ from dask_dml._cli.common import (
     use_cluster,
 )
 from dask_dml._cli.inputs import get_filter, open_inputs, refuse_filter, require_matches
+from dask_dml._cli.on_mismatch import load_with_on_mismatch, on_mismatch_option
 from dask_dml._inputs.rows import open_rows
 from dask_dml._monitoring.stages import report_stage, with_progress
 from dask_dml._partitions.collections.indexing import DatasetRows
 from dask_dml._runtime.io import ingest, write_dataset
-from dask_dml._storage.models.persistence import load_model
 from dask_dml._storage.zarr.locations import resolve_location
 from dask_dml._storage.zarr.overwrite import check_free
 from dask_dml._tables.readers.file_schema import CsvOptions
@@ -218,9 +218,14 @@ def parse_pos_label(text: str | None, model: BaseEstimator) -> Label | None:
 @cluster_options
 @click.option("--target", metavar="COLUMN", help="Target column, if the input is files.")
 @pos_label_option
+@on_mismatch_option
 @output_options
 def evaluate_command(
-    model: str, stores: tuple[str, ...], target: str | None, pos_label: str | None
+    model: str,
+    stores: tuple[str, ...],
+    target: str | None,
+    pos_label: str | None,
+    on_mismatch: str | None,
 ) -> None:
     """Evaluate a model on a dataset or on files with a known target.
 
@@ -228,7 +233,7 @@ def evaluate_command(
     metrics include R2, RMSE and mean absolute error, or the pinball loss and the coverage for a
     quantile. The dataset's sample weights are used.
     """
-    fitted = load_model(model)
+    fitted = load_with_on_mismatch(model, on_mismatch)
     label = parse_pos_label(pos_label, fitted)
     use_cluster()
     X, y = open_inputs(stores, target, fitted=fitted)

@@ -24,6 +24,7 @@ from dask_dml._cli.common import (
     use_cluster,
 )
 from dask_dml._cli.inputs import open_files, open_stores, require_columns
+from dask_dml._cli.on_mismatch import load_with_on_mismatch, on_mismatch_option
 from dask_dml._cli.prediction_files import WRITERS, prediction_frame, write_frames
 from dask_dml._faults.client import current_client
 from dask_dml._faults.scope import using_cluster
@@ -31,11 +32,10 @@ from dask_dml._inputs.containers import container_of
 from dask_dml._monitoring.stages import report_stage, track_call
 from dask_dml._partitions.collections.compute import to_parts
 from dask_dml._partitions.memory.task_gate import gating_local_tasks
-from dask_dml._storage.models.persistence import load_model
 from dask_dml._tables.readers.read_frame import are_table_files
 from dask_dml._utils.csv_text import describe_escapes
 from dask_dml._utils.paths import without_secrets
-from dask_dml._utils.pipelines import is_wrapper, iter_steps, walk_steps
+from dask_dml._utils.pipelines import is_wrapper, iter_steps
 from dask_dml._utils.resources import n_cores
 from dask_dml.wrappers import ParallelPostFit
 
@@ -60,11 +60,7 @@ def _parse_out(value: str) -> str:
 )
 @click.option("--proba", is_flag=True, help="Also write the probability of each class.")
 @columns_option("--keep", "Column of the input files to copy to the output.")
-@click.option(
-    "--on-mismatch",
-    type=click.Choice(["auto", "raise", "warn"]),
-    help="What to do if files do not match the training data; by default the model's setting.",
-)
+@on_mismatch_option
 @cluster_options
 @overwrite_option
 @output_options
@@ -91,14 +87,12 @@ def predict_command(
             f"--keep needs a table, but {out} would hold only the predictions: write .csv or "
             ".parquet"
         )
-    fitted = load_model(model)
+    fitted = load_with_on_mismatch(model, on_mismatch)
     if proba and not hasattr(fitted, "predict_proba"):
         raise click.UsageError(
             f"--proba needs a classifier with probabilities, but the {type(fitted).__name__} in "
             f"{model} has none: leave it out, or fit another model"
         )
-    if on_mismatch is not None:
-        _set_on_mismatch(fitted, on_mismatch, path=model)
     check_output_free(out, overwrite)
     use_cluster()
 
@@ -149,14 +143,6 @@ def _apply_transformers(model: BaseEstimator, rows: Any) -> tuple[BaseEstimator,
         features = model[:-1].transform(rows)
         return model[-1], container_of(features).share_reads()
     return model, container_of(rows).share_reads()
-
-
-def _set_on_mismatch(model: BaseEstimator, on_mismatch: str, path: str) -> None:
-    vectorizers = [step for step in walk_steps(model) if hasattr(step, "on_mismatch")]
-    if not vectorizers:
-        raise click.UsageError(f"--on-mismatch needs a TableVectorizer, but {path} has none")
-    for vectorizer in vectorizers:
-        vectorizer.set_params(on_mismatch=on_mismatch)
 
 
 def _open_table(

@@ -278,14 +278,14 @@ def _has_ties(sort: Expr) -> bool:
 
 def _adds_shuffle(node: Expr) -> bool:
     """Whether Dask's plan shuffles for this step. A merge of aligned indexes needs no shuffle."""
+    shuffles = ShuffleBase | BroadcastJoin | HashJoinP2P
 
     def list_shuffles(expression: Expr) -> set[str]:
-        shuffles = ShuffleBase | BroadcastJoin | HashJoinP2P
         steps = expression.lower_completely().walk()
         return {step._name for step in steps if isinstance(step, shuffles)}
 
     if _shuffle_parameter(node) is None:
-        return False
+        return isinstance(node, shuffles)  # The frame may have been optimized already.
     return bool(list_shuffles(node).difference(*map(list_shuffles, node.dependencies())))
 
 

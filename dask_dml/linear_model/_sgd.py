@@ -53,8 +53,8 @@ _OUR_CONSTRAINTS = {
     "local_steps": [Interval(Integral, 1, None, closed="left"), None],
 }
 _SHORTER_STEPS = (
-    "Scale the features, as with StandardScaler, or use learning_rate='adaptive' with a smaller "
-    "eta0"
+    "Scale the features, as with StandardScaler. If they are scaled, use learning_rate='adaptive' "
+    "with a smaller eta0"
 )
 _PASSIVE_AGGRESSIVE = ("pa1", "pa2")
 _DRIVER_COPIES = 10  # The driver holds about this many arrays of the state's size.
@@ -68,10 +68,14 @@ _SPARSE_HINGE_RAISE = _SPARSE_RAISE / 8
 _INTERCEPT_ROWS = 100
 # A fit has diverged if its loss has grown by these factors. Some fits are noisy by design: a
 # passive-aggressive step fits the last row, and on small data a classifier's default rate inflates
-# the scores while their signs are good. One epoch on a small batch is noisier still.
+# the scores while their signs are good, unless the features are unscaled. One epoch on a small
+# batch is noisier still.
 _MAX_GROWTH = 2.0
 _MAX_NOISY_GROWTH = 1e3
-_MAX_BATCH_GROWTH = 1e4
+_MAX_UNSCALED_GROWTH = 10.0
+_MAX_BATCH_GROWTH = 1e2
+_MAX_NOISY_BATCH_GROWTH = 1e4
+_MAX_SCALED_SIZE = 10.0  # the root mean square of a feature
 _FEW_ROWS = 32  # The loss of fewer rows often doubles by chance.
 
 
@@ -232,9 +236,7 @@ class _StochasticDescent(LinearEstimator):
                 run, descent.summary, descent.initial, descent.final
             )
             if outcome is not None and outcome.is_worse_than_start:
-                is_noisy = is_classifier(self) or self.learning_rate in _PASSIVE_AGGRESSIVE
-                growth = _MAX_NOISY_GROWTH if is_noisy else _MAX_GROWTH
-                self._refuse_divergence(run, descent, growth)
+                self._refuse_divergence(run, descent, self._choose_max_growth(descent.summary))
                 check_passes += 1
         self._set_result(descent)
         self.n_passes_ += check_passes
@@ -258,14 +260,26 @@ class _StochasticDescent(LinearEstimator):
             if not is_new:
                 self._feature_schema.check_width(len(run.source.feature_names))
             descent = self._descend(run, seed, coef=coef, intercept=intercept, is_partial=True)
+            is_noisy = self._is_noisy or descent.summary.n_rows < _FEW_ROWS
+            growth = _MAX_NOISY_BATCH_GROWTH if is_noisy else _MAX_BATCH_GROWTH
             # The loss that the steps have seen is known already, and spares most calls a pass.
-            is_suspect = descent.progress.objectives[-1] > _MAX_BATCH_GROWTH
+            is_suspect = descent.progress.objectives[-1] > growth
             needs_check = is_suspect and self.loss != "perceptron"
             if needs_check:
-                self._refuse_divergence(run, descent, _MAX_BATCH_GROWTH, floor=1.0)
+                self._refuse_divergence(run, descent, growth, floor=1.0)
         self._set_result(descent)
         self.n_passes_ += int(needs_check)
         return self
+
+    @property
+    def _is_noisy(self) -> bool:
+        return is_classifier(self) or self.learning_rate in _PASSIVE_AGGRESSIVE
+
+    def _choose_max_growth(self, summary: DataSummary) -> float:
+        if not self._is_noisy:
+            return _MAX_GROWTH
+        are_unscaled = np.any(summary.mean**2 + summary.variance > _MAX_SCALED_SIZE**2)
+        return _MAX_UNSCALED_GROWTH if are_unscaled else _MAX_NOISY_GROWTH
 
     def _refuse_divergence(
         self, run: Run, descent: _Descent, growth: float, floor: float = 0.0

@@ -179,6 +179,22 @@ def test_a_mismatch_is_an_error_without_a_file_or_one_warning(freight, tmp_path)
     assert call(*line, "--on-mismatch", "warn").stderr.count("'kind': only unseen") == 1
 
 
+@pytest.mark.exhaustive
+@pytest.mark.filterwarnings("default")
+def test_the_advice_on_columns_works_as_options(tmp_path):
+    days = [f"{day:02}/{month:02}/2024" for day in range(2, 8) for month in range(1, 11)]
+    table = pd.DataFrame({"day": days, "kind": ["a", "b"] * 30, "cost": [1.5, 2.5] * 30})
+    table.to_csv(tmp_path / "old.csv", index=False)
+    table.assign(kind="NEW").to_csv(tmp_path / "new.csv", index=False)
+    fit = "fit", tmp_path / "old.csv", "--target", "cost", "--model", tmp_path / "model"
+    assert "--encode day=drop" in call(*fit, status=1).stderr
+    call(*fit, "--encode", "day=drop", "--estimator", "ridge")
+    test_set = tmp_path / "model", tmp_path / "new.csv", "--target", "cost"
+    for line in (["evaluate", *test_set], ["report", *test_set, "--out", tmp_path / "a.html"]):
+        assert "--on-mismatch warn" in call(*line, status=1).stderr
+        assert "only unseen" in call(*line, "--on-mismatch", "warn").stderr
+
+
 @pytest.mark.slow
 @pytest.mark.filterwarnings("default")
 def test_a_vectorizer_in_a_branch_follows_the_options_of_its_model(tmp_path):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass
 
 import dask.array as da
@@ -64,6 +65,26 @@ def test_a_batch_that_diverges_leaves_the_model_as_it_was(cls, y):
         model.partial_fit(UNSCALED, NOISE > 0)
     np.testing.assert_array_equal(model.coef_, coef)
     assert model.partial_fit(X, y).score(X, y) > 0.95
+
+
+def test_a_classifier_raises_at_less_if_a_feature_is_unscaled():
+    ages = np.random.default_rng(0).normal([40, 1], [8, 1], size=(700, 2))
+    is_working = ages[:, 1] + np.random.default_rng(1).normal(size=700) > 1
+    with pytest.raises(DataError, match="Scale the features"):
+        SGDClassifier(random_state=0).fit(ages, is_working)
+
+
+def test_a_regressor_raises_at_less_than_a_classifier():
+    rng = np.random.default_rng(0)
+    rows = rng.normal(size=(200, 3))
+    target = rows @ [1, 2, 3] + rng.normal(size=200)
+    scores = []
+    for scale in np.linspace(8, 16, 17):
+        with suppress(DataError):
+            model = SGDRegressor(random_state=0).partial_fit(scale * rows, target)
+            scores.append(model.score(scale * rows, target))
+    assert 0 < len(scores) < 17
+    assert min(scores) > -100
 
 
 def test_a_stream_that_diverges_slowly_raises():

@@ -95,10 +95,18 @@ def unite_classes(by_party: Mapping[str, NDArray[Any] | None]) -> NDArray[Any] |
         listed = {party: own.tolist() for party, own in known.items()}
         tests: Remedies = dict.fromkeys((_is_renumbered, _is_respelled), _RENAME)
         is_one_numbering = classes.dtype.kind in "iuf" and np.all(np.diff(classes) == 1)
-        if not is_one_numbering:
+        if not (is_one_numbering or _are_linked(list(map(set, listed.values())))):
             tests = {_shares_no_class: "number all classes consecutively", **tests}
         _compare_codings("the classes of the target", listed, tests)
     return classes
+
+
+def _are_linked(classes: Sequence[set[Any]]) -> bool:
+    """Whether shared classes lead from any party to any other."""
+    reached = set(classes[0])
+    for _ in classes:
+        reached.update(*(own for own in classes if own & reached))
+    return all(own <= reached for own in classes)
 
 
 def _spell(value: Category) -> str:

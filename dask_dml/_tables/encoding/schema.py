@@ -35,6 +35,7 @@ from dask_dml._partitions.collections.dask_frames import (
 from dask_dml._partitions.values import dates, parse_text
 from dask_dml._partitions.values.dtypes import (
     ANY_FORM,
+    NEARLY_ALL,
     Column,
     as_text,
     category_name,
@@ -76,12 +77,18 @@ if TYPE_CHECKING:
 # `_RAREST`, so a batch of fewer than five rows is never reported.
 _UNLIKELY = 1e-3
 _RAREST = 0.25
+_MIN_SINGLES = 5
+_MIN_SINGLE_FRACTION = 0.1
 # Each partition reports at most this many distinct invalid values per column.
 _MAX_VALUES = 1_000
 _FIRST_ROWS = 1_000
 # The key in `DataFrame.attrs` under which a partition stores (its index, the number of partitions).
 _POSITION_KEY = "dml-partition"
 _MARKS = {".": "a decimal point", ",": "a decimal comma"}
+_POINTS_IN_INTEGERS = (
+    "training had whole numbers, so the point in values like 1.234 may separate thousands: use "
+    "read_frame(..., decimal=',') if it does, and otherwise decimal='.'"
+)
 
 # The number of rows of a partition, and the fields of a `_ColumnFinding` for some of its columns.
 _Inspected: TypeAlias = tuple[int, Mapping[str, Any]]
@@ -91,7 +98,7 @@ _Inspected: TypeAlias = tuple[int, Mapping[str, Any]]
 class ColumnSchema:
     """Properties of a training column, against which new data is validated.
 
-    - ``missing``: the fraction of rows without a value.
+    - ``missing``: the fraction of rows without a value, or with a number that cannot be parsed.
     - ``rare``: the fraction of rows whose category was too rare to get its own one-hot feature.
     - ``has_unread``: whether some values were ignored, for example because they failed to parse.
     - ``is_guess``: whether the decimal separator was guessed.
@@ -140,6 +147,9 @@ def learn_schema(
             if isinstance(encoder, NumberEncoder) and choice.added is not None:
                 largest_id = float(table.numbers(name, encoder.form).maximum)
                 learned = replace(learned, largest_id=largest_id)
+            if isinstance(encoder, NumberEncoder) and choice.unread:
+                n_read = table.numbers(name, encoder.form).n_finite
+                learned = replace(learned, missing=1.0 - n_read / table.n_rows)
             has_exact_ids = learned.type == "integer" and (
                 choice.added is not None or not isinstance(encoder, NumberEncoder)
             )
@@ -159,7 +169,10 @@ def _learn_column(
     n_marked_missing = column.name_counts.count_rows(MISSING_MARKS.difference(categories))
     n_missing = column.n_missing + n_marked_missing
     n_frequent = column.categories.count_rows(categories) if categories else 0
-    n_rare = n_rows - n_missing - n_frequent
+    # Where many values occur only once, as names do, a batch may have nothing but new ones.
+    n_once = np.count_nonzero(column.categories.counts == 1) if categories else 0
+    is_open_ended = n_once >= max(_MIN_SINGLES, _MIN_SINGLE_FRACTION * n_rows)
+    n_rare = n_rows - n_missing - (0 if is_open_ended else n_frequent)
     named = map(category_name, getattr(one_hot, "categories", ()))
     schema = ColumnSchema(
         missing=n_missing / n_rows,
@@ -246,6 +259,8 @@ class BatchCheck:
         odd_counts = _count_values(values, unusable) if reports_values else Counter()
         schema = self.schema[encoder.column]
         hint = _describe_unit_change(encoder, schema, values)
+        if odd_counts and isinstance(encoder, TimeEncoder):
+            hint = hint or _describe_swapped_dates(encoder, values, unusable)
         caveat = _describe_far_times(encoder, values) or _describe_later_ids(schema, values)
         if n_unusable or hint or caveat:
             finding = _ColumnFinding(
@@ -371,7 +386,8 @@ def _estimate_chance(
     n_usable = n_rows - sum(finding.n_unusable for finding in findings)
     n_odd = sum(finding.n_odd for finding in findings)
     is_categorical = not findings[0].expected  # Only numbers and times have an expected format.
-    is_mostly_unparsed = not is_categorical and n_odd > n_usable and not schema.has_unread
+    were_many_unparsed = schema.has_unread and schema.missing > _RAREST
+    is_mostly_unparsed = not is_categorical and n_odd > n_usable and not were_many_unparsed
     chance_of_unparsed = _RAREST**n_odd if is_mostly_unparsed else 1.0
     if n_usable:
         return chance_of_unparsed
@@ -394,6 +410,17 @@ def _describe_unusable(
     example, _ = _most_frequent(findings, min_named_rows)
     such_as = f", such as {shorten_text(example)}," if example else ""
     return f"only unseen categories{such_as} in {n_rows:,} rows; write them as in the training data"
+
+
+def _describe_swapped_dates(encoder: TimeEncoder, values: Column, unusable: RowMask) -> str:
+    """Return a message if too many dates for typos fit only the other order of day and month."""
+    swapped = replace(encoder, form=parse_text.swap_day_and_month(encoder.form))
+    if swapped == encoder:
+        return ""
+    n_swapped = np.count_nonzero(unusable & ~np.isnat(swapped.read(values)))
+    if n_swapped <= max((1.0 - NEARLY_ALL) * len(unusable), 1):
+        return ""
+    return f"dates like {swapped.form}, but training had {encoder.form}: write them in that order"
 
 
 def _describe_far_times(encoder: Encoder, values: Column) -> str:
@@ -542,6 +569,9 @@ def reconcile(
         elif isinstance(column_encoder, NumberEncoder) and dtype.kind in "iuf":
             training_mark = column_encoder.form.decimal
             are_marks_swapped = {training_mark, notation.decimal} == {".", ","}
+            had_integers = not training_mark and check.schema[name].type == "integer"
+            if had_integers and notation.is_guess and notation.decimal == ".":
+                misread[name] = _POINTS_IN_INTEGERS
             if not are_marks_swapped:
                 continue
             if notation.is_guess and notation.factor is not None:

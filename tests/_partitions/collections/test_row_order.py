@@ -73,6 +73,7 @@ def test_a_merged_frame_is_refused_until_it_is_persisted(tmp_path, call):
 @pytest.mark.parametrize(
     "shuffle",
     [
+        lambda frame: frame.merge(lazy(CLIENTS), on="key").optimize(),
         lambda frame: frame.sort_values("day"),
         lambda frame: frame.set_index("day"),
         lambda frame: frame.groupby("key").mean(split_out=2),

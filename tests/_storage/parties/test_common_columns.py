@@ -61,6 +61,15 @@ def test_a_party_may_lack_a_class(tmp_path, codings):
     assert set(join_classes(tmp_path, codings).classes) == set().union(*codings)
 
 
+@pytest.mark.filterwarnings("ignore:.*seem to be coded")
+def test_a_third_party_may_link_two_without_a_common_class(tmp_path):
+    farms = {"a": ["cat", "dog"], "b": ["cow", "pig"], "c": ["cow", "dog"]}
+    for farm, animals in farms.items():
+        dml.write_dataset(tmp_path / farm, np.eye(4), np.resize(animals, 4))
+    joined = dml.open_dataset([tmp_path / farm for farm in farms], join="rows")
+    assert joined.classes.tolist() == ["cat", "cow", "dog", "pig"]
+
+
 @pytest.mark.parametrize(
     "codings",
     [

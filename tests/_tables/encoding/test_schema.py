@@ -239,6 +239,44 @@ def test_stray_values_are_blanks_but_a_column_of_them_is_refused(plans, n_partit
         fitted.transform(write_ages(slice(15, None)))
 
 
+def test_a_stray_value_in_training_does_not_excuse_a_column_of_them(plans):
+    text = plans.astype({"age": str})
+    with pytest.warns(UserWarning, match="'age': a value cannot be read"):
+        fitted = TableVectorizer().fit(
+            text.assign(age=text["age"].where(text.index > 0, "unknown"))
+        )
+    with pytest.raises(DataError, match="so 59 of 60 rows count as missing"):
+        fitted.transform(text.assign(age=text["age"].where(text.index == 0, "CAD " + text["age"])))
+
+
+def test_a_batch_may_have_only_new_names(plans):
+    names = [f"runner {number % 40}" for number in range(N)]
+    fitted = TableVectorizer().fit(plans.assign(plan=names))
+    assert len(features(fitted, plans.assign(plan=[f"new {name}" for name in names]))) == N
+
+
+def test_days_and_months_that_have_changed_places_are_refused(plans):
+    def write(form, days=plans["day"]):
+        return pd.DataFrame({"day": days.dt.strftime(form)})
+
+    fitted = TableVectorizer().fit(write("%d/%m/%Y"))
+    with pytest.raises(DataError, match="'day': dates like %m/%d/%Y, but training had %d/%m/%Y"):
+        fitted.transform(write("%m/%d/%Y", plans["day"][:20]))
+    np.testing.assert_array_equal(features(fitted, write("%d/%m/%Y")), features(fitted, plans))
+
+
+def test_points_in_a_column_of_whole_numbers_need_a_decimal_mark(tmp_path):
+    table = pd.DataFrame({"km": 1_001 + 997 * np.arange(N), "load": np.arange(N) % 7})
+    fitted = TableVectorizer().fit(table)
+    dotted = table.assign(km=table["km"].map("{:_}".format).str.replace("_", "."))
+    dotted.to_csv(path := tmp_path / "new.csv", sep=";", index=False)
+    with pytest.raises(DataError, match=r"'km': training had whole numbers.*decimal=','"):
+        fitted.transform(path)
+    told = dml.read_frame(path, decimal=",")
+    np.testing.assert_array_equal(features(fitted, told), features(fitted, table))
+    assert len(features(fitted, dml.read_frame(path, decimal="."))) == N
+
+
 def test_ordinary_lazy_rows_are_cleared_by_two_partitions(plans):
     reads = []
 
