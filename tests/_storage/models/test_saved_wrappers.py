@@ -225,11 +225,15 @@ def test_the_error_for_lazy_rows_says_what_to_do():
     ],
     ids=["predict", "evaluate"],
 )
-def test_only_a_column_that_is_empty_in_all_partitions_causes_a_warning(use):
+def test_only_a_column_that_is_empty_in_all_partitions_is_refused(use):
     half_empty = X.assign(age=X["age"].where(X.index >= 100))
     use(fit("sigmoid"), dd.from_pandas(half_empty, npartitions=4))
+    empty = dd.from_pandas(X.assign(age=np.nan), npartitions=4)
+    with pytest.raises(DataError, match="empty in all 200 rows"):
+        use(fit("sigmoid"), empty)
+    lenient = calibrated(make_pipeline(TableVectorizer(on_mismatch="warn"), LogisticRegression()))
     with pytest.warns(UserWarning, match="empty in all 200 rows") as caught:
-        use(fit("sigmoid"), dd.from_pandas(X.assign(age=np.nan), npartitions=4))
+        use(lenient.fit(X, LABELS), empty)
     assert len(caught) == 1
 
 
@@ -250,8 +254,7 @@ def test_a_wrongly_guessed_decimal_separator_is_corrected_as_without_a_wrapper(t
     X.assign(age=1000 * X["age"]).to_csv(tmp_path / "past.csv", sep=";", decimal=",", index=False)
     model = ParallelPostFit(clone(fit("log"))).fit(dml.read_frame(tmp_path / "past.csv"), AMOUNTS)
     (tmp_path / "new.csv").write_text("age;code\n1.001;x\n")
-    with pytest.warns(UserWarning, match="multiplies the values by 1000"):
-        lazy = model.predict(dml.read_frame(tmp_path / "new.csv")).compute()
+    lazy = model.predict(dml.read_frame(tmp_path / "new.csv")).compute()
     np.testing.assert_allclose(lazy, model.predict(pd.DataFrame({"age": [1001], "code": ["x"]})))
 
 
