@@ -98,8 +98,8 @@ def unwrap_cubes(
     """Replace a `Gridded` with its estimator, and cubes with their samples."""
     if (gridded := get_gridded(model)) is None:
         return EvaluationInput(model, X, y, sample_weight)
-    rows = gridded._to_rows(X, y, sample_weight)
-    return EvaluationInput(gridded.estimator_, *rows, gridded._name_features())
+    X, y, sample_weight = gridded._to_rows(X, y, sample_weight)
+    return EvaluationInput(gridded.estimator_, X, y, sample_weight, gridded._name_features())
 
 
 def iter_layers(model: BaseEstimator) -> Iterator[SplitModel]:

@@ -378,7 +378,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
 
     def _check_whole_table(self, table: Table) -> None:
         """Warn or raise if a column is unusable in all rows."""
-        frame = table.values
+        frame: Any = table.values
         if self.on_mismatch != "warn" or not table.is_lazy:
             self.transform(frame)  # Only its check is needed, not its result.
             return

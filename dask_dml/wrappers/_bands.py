@@ -123,7 +123,9 @@ def name_variables(X: xr.Dataset, variables: list[Hashable]) -> dict[Hashable, s
     """Return the names of the bands that are numbered variables, unless a name is repeated."""
     notes = {name: get_note(X, name, "long_name") for name in variables}
     names = {
-        name: note.item() for name, note in notes.items() if note is not None and not note.dims
+        name: note.values.item()
+        for name, note in notes.items()
+        if note is not None and not note.dims
     }
     return names if len(set(names.values())) == len(names) else {}
 

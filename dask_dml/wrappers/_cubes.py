@@ -143,8 +143,8 @@ class Layout:
                 )
             X = X.isel({dim: positions})
         for name in self.variables:
-            units = [bands.get_note(each, name, "units") for each in (X, grid)]
-            bands.check_units(*units, name_variable(name))
+            given_units, fitted_units = (bands.get_note(each, name, "units") for each in (X, grid))
+            bands.check_units(given_units, fitted_units, name_variable(name))
         return X
 
     def _locate_features(self, X: xr.Dataset, grid: xr.Dataset, dim: Hashable) -> Positions | None:
@@ -212,8 +212,9 @@ class Cube:
                     "convert it, or leave it out with X.drop_vars(...)"
                 )
             values = self._read(X[name].variable, name_variable(name))
-            if (scales := bands.get_note(X, name, "scales")) is not None:
-                values = values * scales + bands.get_note(X, name, "offsets")
+            scales, offsets = (bands.get_note(X, name, key) for key in ("scales", "offsets"))
+            if scales is not None and offsets is not None:
+                values = values * scales + offsets
             arguments += [self._to_dask(values, *own), (*self.dims, *own)]
         self.features: da.Array = da.blockwise(
             _join_variables,

@@ -85,6 +85,10 @@ _FIRST_ROWS = 1_000
 # The key in `DataFrame.attrs` under which a partition stores (its index, the number of partitions).
 _POSITION_KEY = "dml-partition"
 _MARKS = {".": "a decimal point", ",": "a decimal comma"}
+_NEW_TIME_ZONE = (
+    "times with a time zone are converted to UTC, but those in training had none: give local times "
+    "without an offset"
+)
 _POINTS_IN_INTEGERS = (
     "training had whole numbers, so the point in values like 1.234 may separate thousands: use "
     "read_frame(..., decimal=',') if it does, and otherwise decimal='.'"
@@ -261,7 +265,11 @@ class BatchCheck:
         hint = _describe_unit_change(encoder, schema, values)
         if odd_counts and isinstance(encoder, TimeEncoder):
             hint = hint or _describe_swapped_dates(encoder, values, unusable)
-        caveat = _describe_far_times(encoder, values) or _describe_later_ids(schema, values)
+        caveat = (
+            _describe_utc(schema, values)
+            or _describe_far_times(encoder, values)
+            or _describe_later_ids(schema, values)
+        )
         if n_unusable or hint or caveat:
             finding = _ColumnFinding(
                 n_rows=len(unusable),
@@ -471,11 +479,9 @@ def _describe_unit_change(encoder: Encoder, schema: ColumnSchema, values: Column
         times = _representatives(values, include_patterns=True)
         if schema.has_offset and any(map(_is_text_without_offset, times)):
             return "times without an offset count as UTC, but those in training had one: add it"
-        if not schema.has_offset and any(map(_has_time_zone, times)):
-            return (
-                "times with a time zone are converted to UTC, but those in training had none: "
-                "give local times without an offset"
-            )
+        zoned = [time for time in times if _has_time_zone(time) and not _is_in_utc(time)]
+        if zoned and not schema.has_offset:
+            return _NEW_TIME_ZONE
     return ""
 
 
@@ -492,6 +498,17 @@ def _has_time_zone(value: object) -> bool:
     if isinstance(value, str):
         return parse_text.has_offset(value)
     return bool(getattr(value, "tzinfo", None))
+
+
+def _is_in_utc(value: object) -> bool:
+    return str(getattr(value, "tzinfo", None)) == "UTC"
+
+
+def _describe_utc(schema: ColumnSchema, values: Column) -> str:
+    """Return a warning if times are in UTC, which is what training's may have meant, or else ""."""
+    if schema.has_offset is not False or not any(map(_is_in_utc, _representatives(values))):
+        return ""
+    return "times in UTC count as they are, so those of training must have been in UTC too"
 
 
 def _is_text_without_offset(value: object) -> bool:
@@ -566,6 +583,8 @@ def reconcile(
             if isinstance(dtype, np.dtype) and dtype.kind == "M":
                 # The reader converted these times to UTC, and then dropped the zone.
                 corrected[name] = table[name].dt.tz_localize("UTC")
+            if check.schema[name].has_offset is False:
+                misread[name] = _NEW_TIME_ZONE
         elif isinstance(column_encoder, NumberEncoder) and dtype.kind in "iuf":
             training_mark = column_encoder.form.decimal
             are_marks_swapped = {training_mark, notation.decimal} == {".", ","}

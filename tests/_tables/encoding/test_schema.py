@@ -169,7 +169,9 @@ def test_offsets_in_only_one_of_training_and_batch_are_refused(tmp_path, calls):
             features(fitted, batch)
     with pytest.raises(DataError, match="'at': times without an offset"):
         TableVectorizer().fit(path).transform(local.astype(str))
-    assert len(features(fitted, local.astype(str))) == N
+    with pytest.warns(UserWarning, match="'at': times in UTC count as they are"):
+        in_utc = features(fitted, local.assign(at=local["at"].dt.tz_localize("UTC")))
+    np.testing.assert_array_equal(in_utc, features(fitted, local.astype(str)))
     late = pd.concat([local.astype(str), calls.astype(str)], ignore_index=True)
     with pytest.raises(DataError, match="'at': times with a time zone"):
         features(fitted, dd.from_pandas(late, 4))
