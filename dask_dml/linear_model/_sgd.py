@@ -75,7 +75,7 @@ _MAX_NOISY_GROWTH = 1e3
 _MAX_UNSCALED_GROWTH = 10.0
 _MAX_BATCH_GROWTH = 1e2
 _MAX_NOISY_BATCH_GROWTH = 1e4
-_MAX_SCALED_SIZE = 10.0  # the root mean square of a feature
+_MAX_SCALED_SIZE = 30.0  # the root mean square of a feature
 _FEW_ROWS = 32  # The loss of fewer rows often doubles by chance.
 
 

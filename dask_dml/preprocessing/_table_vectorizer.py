@@ -205,7 +205,8 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         if a column's time zone, unit or decimal mark is in doubt, or if the column is unusable:
         empty, with only unseen categories, or with mostly unreadable values. That takes at least
         five rows, and more if missing values or rare categories were common in training. Stray
-        unreadable values count as missing, with a warning.
+        unreadable values count as missing, with a warning. An empty column gets only a warning too
+        if most training rows lacked it.
 
         "raise" refuses those too, unless the column had some in training. "warn" refuses nothing.
         Of lazy data, "auto" reads the first and the last partition at once, and the others only

@@ -306,7 +306,8 @@ class BatchCheck:
             # `max` picks a non-empty message, and the same one for any order of the partitions.
             hint = max(finding.hint for finding in findings)
             caveat = max(finding.caveat for finding in findings)
-            if hint or is_lost or (is_strict and is_newly_unparsed):
+            is_refused = is_lost and (is_strict or not _is_usually_blank(findings, schema))
+            if hint or is_refused or (is_strict and is_newly_unparsed):
                 is_error = True
             problems = [self.misread.get(name), hint, values_message, caveat]
             if message := "; ".join(filter(None, problems)):
@@ -320,6 +321,8 @@ class BatchCheck:
         """Whether a batch that has these rows among others may have an unusable column."""
         n_rows = sum(n for n, _ in parts)
         for name, findings in _group_by_column(parts).items():
+            if _is_usually_blank(findings, self.schema[name]):
+                continue
             is_part_unparsed = any(
                 each.expected and 2 * each.n_odd > each.n_rows for each in findings
             )
@@ -381,6 +384,11 @@ def _describe_unparsed_values(
         return ""
     example, n_values = _most_frequent(findings, min_named_rows)
     return f"{describe_unparsed(n_unparsed, n_rows, n_values, example)}; give {expected}"
+
+
+def _is_usually_blank(findings: Sequence[_ColumnFinding], schema: ColumnSchema) -> bool:
+    """Whether a column's only unusable values are blanks, which most training rows had too."""
+    return schema.missing > 0.5 and not any(finding.n_odd for finding in findings)
 
 
 def _estimate_chance(

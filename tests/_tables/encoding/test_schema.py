@@ -251,6 +251,16 @@ def test_a_stray_value_in_training_does_not_excuse_a_column_of_them(plans):
         fitted.transform(text.assign(age=text["age"].where(text.index == 0, "CAD " + text["age"])))
 
 
+@pytest.mark.parametrize("n_partitions", [0, 3])
+def test_a_column_that_was_mostly_blank_may_be_empty(plans, n_partitions):
+    table = plans.assign(age=plans["age"].where(plans.index < 20))
+    fitted = TableVectorizer().fit(table)
+    later = dd.from_pandas(table[20:], n_partitions) if n_partitions else table[20:]
+    with pytest.warns(UserWarning, match="'age': empty in all 40 rows"):
+        encoded = features(fitted, later)
+    np.testing.assert_array_equal(encoded, features(fitted, table)[20:])
+
+
 def test_a_batch_may_have_only_new_names(plans):
     names = [f"runner {number % 40}" for number in range(N)]
     fitted = TableVectorizer().fit(plans.assign(plan=names))
