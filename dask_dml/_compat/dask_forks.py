@@ -12,7 +12,7 @@ import dask.config
 import dask.threaded
 import dask.tokenize
 import distributed.utils
-from distributed import Client
+from distributed import Client, Nanny
 
 from dask_dml._compat.versions import internals_of, require_attributes
 from dask_dml._utils.forks import call_after_fork, freed_after_fork
@@ -43,6 +43,7 @@ def _forget_clients() -> None:
     for client in clients:
         client.status = "closed"
     _current_client.set(None)
+    Nanny._instances.clear()
     if clients and dask.config.get("scheduler", None) == "dask.distributed":
         dask.config.set(scheduler=None)
 

@@ -77,7 +77,7 @@ with internals_of("distributed"):
         worker_state_machine.WorkerState, "_next_ready_task", "_resource_restrictions_satisfied"
     )
     require_attributes(SpecCluster, "_correct_state_internal")
-    for _process in (Client, Scheduler, Worker):
+    for _process in (Client, Nanny, Scheduler, Worker):
         require_attributes(_process, "_instances")
 
 
@@ -127,7 +127,7 @@ async def gather_shielded(
     return list(outcome)
 
 
-def in_loop(node: Client | Worker, coroutine: Coroutine[Any, Any, T]) -> ThreadFuture[T]:
+def in_loop(node: Client | Nanny | Worker, coroutine: Coroutine[Any, Any, T]) -> ThreadFuture[T]:
     """Schedule a coroutine on the event loop of a client or worker, and return its future."""
     loop: Any = node.loop
     return asyncio.run_coroutine_threadsafe(coroutine, loop.asyncio_loop)
@@ -699,6 +699,14 @@ def is_any_client_current() -> bool:
     is_configured = dask.config.get("scheduler", None) == "dask.distributed"
     # Dask leaves its setting behind if two clients are closed in the order of their creation.
     return is_configured and any(each.status != "closed" for each in list(Client._instances))
+
+
+def list_own_nannies() -> list[Nanny]:
+    """Return the running nannies of this process, such as those of a `LocalCluster`."""
+    # Another thread may add one, so the weak set is copied in one step.
+    nannies = (reference() for reference in list(vars(Nanny._instances)["data"]))
+    running = (nanny for nanny in nannies if nanny is not None and nanny.status == Status.running)
+    return [nanny for nanny in running if nanny.loop.asyncio_loop.is_running()]
 
 
 def keep_nanny_running(nanny: Nanny) -> None:

@@ -198,6 +198,13 @@ def wait(
         raise
 
 
+def list_running_modules(thread_id: int) -> set[str]:
+    """Return the names of the modules on a thread's stack, which is empty if it has ended."""
+    innermost = sys._current_frames().get(thread_id)
+    frames = () if innermost is None else traceback.walk_stack(innermost)
+    return {str(frame.f_globals.get("__name__")) for frame, _ in frames}
+
+
 def raise_in_thread(
     thread_id: int, error: type[BaseException], is_protected: Callable[[set[str]], bool]
 ) -> bool:
@@ -206,10 +213,7 @@ def raise_in_thread(
     The thread is left alone if ``is_protected`` holds for the names of the modules on its stack.
     """
     innermost = sys._current_frames().get(thread_id)
-    if innermost is None:
-        return False
-    frames = (frame for frame, _ in traceback.walk_stack(innermost))
-    if is_protected({str(frame.f_globals.get("__name__")) for frame in frames}):
+    if innermost is None or is_protected(list_running_modules(thread_id)):
         return False
     set_exception = ctypes.pythonapi.PyThreadState_SetAsyncExc
     arguments = ctypes.c_ulong(thread_id), ctypes.py_object(error)

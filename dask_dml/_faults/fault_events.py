@@ -135,7 +135,8 @@ def make_fault_event(kind: str, worker: str, evidence: str, action: str) -> Faul
 
 
 def log_fault(event: FaultEvent) -> None:
-    """Log a fault event, as a warning if it is severe."""
-    level = logging.WARNING if event.kind in WARNING_KINDS else logging.INFO
+    """Log a fault event, as a warning if it is severe or takes back such a warning."""
+    is_shown = event.kind in WARNING_KINDS or event.kind == "worker-recovered"
+    level = logging.WARNING if is_shown else logging.INFO
     subject = f"{event.kind} {event.worker}".strip()
     logger.log(level, "%s: %s; %s", subject, event.evidence, event.action)

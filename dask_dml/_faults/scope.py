@@ -46,6 +46,7 @@ from dask_dml._faults.client import (
 )
 from dask_dml._faults.cluster_upkeep import add_likely_cause, keep_planned_workers
 from dask_dml._faults.fault_events import FAULTY, REPLACEMENT_FAILED, FaultEvent
+from dask_dml._faults.interrupts import spare_workers
 from dask_dml._faults.monitor_client import MonitorClient
 from dask_dml._faults.policy import FaultPolicy, Restriction
 from dask_dml._faults.python_versions import check_cluster_python
@@ -114,6 +115,7 @@ class Scope:
             raise NoWorkersError(self._outer._no_workers_message)
         if (client := current_client()) is not None:
             _intercept(client)
+        spare_workers()
         # Threads would otherwise undo each other's changes to these, or keep them for good.
         self._resources.enter_context(ordering_catchers)
         self._resources.enter_context(choosing_callbacks)

@@ -7,7 +7,6 @@ import logging
 import operator
 import pickle
 import secrets
-import signal
 import time
 from collections import defaultdict
 from collections.abc import Callable, Coroutine, Iterable
@@ -28,9 +27,9 @@ from dask_dml._compat.distributed import (
     dumps,
     in_loop,
     keep_nanny_running,
-    run_on_worker,
 )
 from dask_dml._faults.detection.preemption import PreemptionWatch
+from dask_dml._faults.interrupts import guard_worker
 from dask_dml._kernels import SOURCE_DIGEST
 from dask_dml._utils.functions import CallOnLoad
 from dask_dml._utils.packing import FIRST_IMPORTED, packed_import
@@ -156,26 +155,11 @@ class Helpers:
             self.spawn(self._install(worker, nanny, "plugin_add", self._nanny_helper))
 
     def guard_interrupts(self, workers: Iterable[str], *, is_on: bool) -> None:
-        """Make workers with a nanny ignore Ctrl-C, or heed it again, in the background.
-
-        Ctrl-C reaches every process of a terminal or notebook, but it should stop only the call.
-        """
-
-        # This is a local function, so that it is pickled by value and need not wait for imports.
-        def set_handler() -> None:
-            handler = signal.getsignal(signal.SIGINT)
-            original = getattr(handler, "dml_original", handler)
-
-            # Unlike SIG_IGN, a function is not inherited by the processes that tasks start.
-            def ignore(*_: object) -> None:
-                pass
-
-            vars(ignore)["dml_original"] = original
-            signal.signal(signal.SIGINT, ignore if is_on else original)
+        """Make workers with a nanny ignore Ctrl-C, or heed it again, in the background."""
 
         async def tell(worker: str) -> None:
             async with self._guard_locks[worker]:
-                await run_on_worker(self._scheduler.rpc, worker, _INSTALL_S, set_handler)
+                await guard_worker(self._scheduler.rpc, worker, "monitor", is_on)
 
         for worker in workers:
             if self._scheduler.workers[worker].nanny:
@@ -271,7 +255,10 @@ class NannyHelper(NannyPlugin):
     def teardown(self, nanny: Nanny) -> None:
         """Stop monitoring the process and remove the handlers."""
         self._reporting.cancel()
-        remove_handlers(nanny, self._handlers)
+        # Dask closes a nanny whose new worker is slow to start. The worker may still join and be
+        # asked about, and a request without a handler would be logged with a traceback.
+        if nanny.status != Status.closing:
+            remove_handlers(nanny, self._handlers)
 
     def _report_failure(self, evidence: str) -> None:
         effect = "a stopped worker process is now detected by its missing heartbeats only"
@@ -305,11 +292,13 @@ class NannyHelper(NannyPlugin):
                 logger.info("a stopped worker could not be reported to the scheduler: %r", error)
 
     def inspect_worker(self, worker: str) -> str:
-        """Return the state of a worker's process, or "unknown" while a new one is starting."""
-        if self._is_starting:
-            # The nanny still holds the previous worker's address until the new worker is up.
+        """Return the state of a worker's process, or "unknown" while it is being replaced."""
+        # The nanny holds the previous worker's address until the new one, which has joined the
+        # scheduler by then, has finished its imports.
+        is_held = self._nanny.worker_address == worker
+        if self._is_starting and is_held:
             return "unknown"
-        if self._nanny.worker_address != worker:  # The worker has been replaced.
+        if not (self._is_starting or is_held):
             return "gone"
         state, _ = inspect_process(self._nanny.pid)
         return state
@@ -317,8 +306,10 @@ class NannyHelper(NannyPlugin):
     async def restart_worker(self, worker: str) -> str:
         """Replace the process of a worker, unless that has happened already.
 
-        Returns the address of the new worker.
+        Returns the address of the new worker, or "" if the nanny is closing.
         """
+        if self._nanny.status == Status.closing:
+            return ""
         if self._nanny.worker_address == worker:
             if not self._is_starting:
                 await self._kill_worker()

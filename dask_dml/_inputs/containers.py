@@ -33,6 +33,7 @@ from scipy.sparse import issparse
 from sklearn.utils.validation import check_array
 
 from dask_dml._compat.sklearn import is_called_by_calibration
+from dask_dml._faults.interrupts import spare_workers
 from dask_dml._faults.scope import using_cluster
 from dask_dml._numerics.matrix.categorical import CategoricalBlock, coded_row_nbytes
 from dask_dml._numerics.matrix.operations import BlockMatrix, as_csr, empty_csr
@@ -116,6 +117,7 @@ CHECKS: dict[str, Any] = {"accept_sparse": "csr", "dtype": FLOATS, "ensure_all_f
 
 def open_container(X: object, argument: str = "X", *, reads_files: bool = False) -> Container:
     """Open the dataset, array or DataFrame that X is, names or wraps; see `open_rows`."""
+    spare_workers()
     if reads_files:
         from dask_dml._tables.readers.read_frame import are_table_files, read_frame
 

@@ -18,6 +18,7 @@ from sklearn.base import TransformerMixin
 
 from dask_dml._compat.sklearn import enable_set_output, get_frame_adapters, get_output_library
 from dask_dml._compat.stdlib import ordering_catchers
+from dask_dml._faults.interrupts import spare_workers
 from dask_dml._numerics.matrix.categorical import CategoricalBlock
 from dask_dml._numerics.matrix.operations import as_dense
 from dask_dml._partitions.collections.coded_array import CodedArray
@@ -68,6 +69,7 @@ def _wrap_output(method: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(method)
     @ordering_catchers
     def call(self: RowTransformer, X: object, *args: object, **options: object) -> object:
+        spare_workers()
         output = method(self, X, *args, **options)
         if isinstance(output, EncodedRows):
             output = output.as_result_of(get_given_as(X))

@@ -8,8 +8,8 @@ import sys
 import threading
 import time
 import weakref
-from contextvars import copy_context
-from typing import TYPE_CHECKING, Any, TextIO
+from collections import deque
+from typing import TYPE_CHECKING, TextIO
 
 from dask_dml._engine.loop import Event, FitEnded, FitStarted, RoundEnded, RunSpec, StageStarted
 from dask_dml._escapes import escape_controls
@@ -18,7 +18,7 @@ from dask_dml._utils.config import DELAY_S, is_in_notebook
 from dask_dml._utils.threads import start_thread
 
 if TYPE_CHECKING:
-    from tqdm import tqdm
+    from dask_dml._compat.tqdm import Bar
 
 # The remaining time is shown only after this fraction of the fit, as earlier estimates are poor.
 _MIN_FRACTION_FOR_ETA = 0.1
@@ -54,7 +54,7 @@ class ProgressBar:
     _stays = True  # whether the bar is left on the screen when it is closed
 
     def __init__(self) -> None:
-        self._bar: tqdm[Any] | None = None
+        self._bar: Bar | None = None
         # The (fraction done, time) after the first round, which is the baseline for the speed.
         self._baseline: tuple[float, float] | None = None
         self._is_in_rounds = False
@@ -80,21 +80,23 @@ class ProgressBar:
         """Close the bar. This is also called when a fit fails."""
         if self._bar is not None:
             self._end_handler()
+            self._handler.write_notices()
             self._bar.close()
             self._bar = None
             self._is_in_rounds = False
 
     def _open(self) -> None:
         # Use the text version of tqdm, because widgets are not preserved in saved notebooks.
-        from tqdm import tqdm
+        from dask_dml._compat.tqdm import Bar
 
-        self._bar = tqdm(
+        self._bar = Bar(
             total=100.0, bar_format=_STAGE_FORMAT, delay=DELAY_S, leave=self._stays, file=_stream()
         )
+        self._handler = _BarHandler(self._bar)
         # If `close` is never called, this finalizer stops the redraw thread and restores logging.
-        self._end_handler = weakref.finalize(self, _BarHandler(self._bar).end)
+        self._end_handler = weakref.finalize(self, self._handler.end)
 
-    def _start(self, bar: tqdm[Any], run: RunSpec) -> None:
+    def _start(self, bar: Bar, run: RunSpec) -> None:
         bar.bar_format = _ROUNDS_FORMAT
         size = f", {run.n_rows:,} rows" if run.n_rows else ""  # A private fit does not tell it.
         bar.set_description_str(f"{run.solver}{size}", refresh=False)
@@ -103,7 +105,7 @@ class ProgressBar:
         self._baseline = None
         self._is_in_rounds = True
 
-    def _show_stage(self, bar: tqdm[Any], event: StageStarted) -> None:
+    def _show_stage(self, bar: Bar, event: StageStarted) -> None:
         what = escape_controls(event.what)
         if self._is_in_rounds:
             bar.set_postfix_str(what, refresh=False)
@@ -115,7 +117,7 @@ class ProgressBar:
             bar.set_description_str(f"{event.estimator}, {what}", refresh=False)
         _redraw(bar)
 
-    def _show_round(self, bar: tqdm[Any], event: RoundEnded) -> None:
+    def _show_round(self, bar: Bar, event: RoundEnded) -> None:
         fraction = self._progress.update(event)
         left_s = self._estimate_left_s(fraction)
         may_stop_early = math.isfinite(event.validation_loss)
@@ -142,7 +144,7 @@ class ProgressBar:
         elapsed_s = now_s - first_s
         return elapsed_s * (1.0 - fraction) / progress if progress > 0.0 else 0.0
 
-    def _show_end(self, bar: tqdm[Any], event: FitEnded) -> None:
+    def _show_end(self, bar: Bar, event: FitEnded) -> None:
         if not self._is_in_rounds:
             # The description is still "estimator, stage", from `_show_stage`.
             estimator, _, _stage = bar.desc.partition(",")
@@ -222,15 +224,15 @@ class _BarHandler(logging.Handler):
     """Redraws a bar regularly to update its elapsed time, and prints the fit's warnings above it.
 
     Without this handler, the warnings would go to stderr, which a notebook displays as an error.
+    Faults are logged on Dask's event loop, which must not wait for the bar's lock, so they are only
+    queued there. The bar's thread has the context of the fit, from which Jupyter knows the cell.
     """
 
-    def __init__(self, bar: tqdm[Any]) -> None:
+    def __init__(self, bar: Bar) -> None:
         super().__init__(logging.WARNING)
         self._bar = bar
         self._is_over = threading.Event()
-        # Jupyter finds the cell of an output in the context. Faults are logged by the thread of
-        # Dask's client, whose own context is that of the cell that made the client.
-        self._context = copy_context()
+        self._notices: deque[str] = deque()
         for logger in _FIT_LOGGERS:
             logger.addHandler(self)
         for logger in _DASK_LOGGERS:
@@ -245,19 +247,26 @@ class _BarHandler(logging.Handler):
         for logger in _DASK_LOGGERS:
             logger.removeFilter(_should_log)
 
-    def emit(self, record: logging.LogRecord) -> None:
-        message = escape_controls(record.getMessage())
-        self._context.copy().run(self._bar.write, message, file=_stream())
+    def handle(self, record: logging.LogRecord) -> bool:
+        """Queue a record. Unlike the usual method, this takes no lock."""
+        self._notices.append(escape_controls(record.getMessage()))
+        return True
+
+    def write_notices(self) -> None:
+        with self._bar.get_lock():
+            while self._notices:
+                self._bar.write(self._notices.popleft(), file=_stream(), nolock=True)
 
     def _tick(self) -> None:
         """Redraw the bar regularly, so that its clock keeps running during long rounds."""
         pause_s = DELAY_S
         while not self._is_over.wait(pause_s):
             pause_s = _TICK_S
+            self.write_notices()
             _redraw(self._bar)
 
 
-def _redraw(bar: tqdm[Any]) -> None:
+def _redraw(bar: Bar) -> None:
     """Redraw a bar, unless its initial delay has not passed yet."""
     elapsed_s = bar.format_dict["elapsed"]
     if elapsed_s >= DELAY_S:

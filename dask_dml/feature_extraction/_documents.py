@@ -15,6 +15,7 @@ import dask.array as da
 import pandas as pd
 from dask.delayed import Delayed, delayed
 
+from dask_dml._faults.interrupts import spare_workers
 from dask_dml._inputs.rows import Rows
 from dask_dml._inputs.transformer_input import FrameInput, LazyInput, MemoryInput
 from dask_dml._numerics.matrix.operations import BlockMatrix
@@ -42,6 +43,7 @@ def open_documents(X: Any, kinds: DocumentTypes = (str, bytes)) -> FrameInput | 
     ``kinds`` are the accepted types of a document. Raises DataError for a single string, for
     several columns, and for values that are not text.
     """
+    spare_workers()
     if isinstance(X, FrameInput):
         return X
     if isinstance(X, str):

@@ -26,6 +26,7 @@ from numpy.typing import NDArray
 from dask_dml._compat.stdlib import filtering_warnings, redirect_warnings
 from dask_dml._engine.data_summary import aligned_weight
 from dask_dml._engine.sums import add_all
+from dask_dml._faults.interrupts import spare_workers
 from dask_dml._partitions.collections.compute import (
     TaskGraph,
     compute_tasks,
@@ -420,6 +421,7 @@ def open_columns(**given: Any) -> dict[str, Any]:
     Pass them by the names that errors should use, in the order of the fields of `ScoredSamples`.
     Arguments that are None stay None.
     """
+    spare_workers()
     check_same_coordinates(**given)
     check_same_rows(*given.values())
     given = {name: unwrap_array(values, name) for name, values in given.items()}

@@ -16,6 +16,7 @@ from numpy.typing import ArrayLike, NDArray
 from sklearn.base import BaseEstimator, TransformerMixin
 from sklearn.utils.validation import check_is_fitted
 
+from dask_dml._faults.interrupts import spare_workers
 from dask_dml._fit_wrapper import FitsNearWorkers
 from dask_dml._inputs.containers import LocalTable, Table, container_of, table_of
 from dask_dml._inputs.set_output import in_container
@@ -346,6 +347,7 @@ class LabelEncoder(SavedWhole, sklearn.preprocessing.LabelEncoder):
 
 def _one_column(y: object) -> Any:
     """Return the target y as an array or Series; a single-column DataFrame becomes a Series."""
+    spare_workers()
     y = unwrap_array(y, "y")
     is_table = getattr(y, "ndim", 1) == 2 and hasattr(y, "columns")
     if is_table and len(y.columns) == 1:

@@ -101,6 +101,47 @@ def test_a_fault_that_another_thread_logs_is_written_in_the_context_of_the_fit(r
     assert cells == ["that of the fit"]
 
 
+def test_an_interrupt_while_the_bar_is_drawn_blocks_no_other_thread(shown, rows, monkeypatch):
+    def interrupt(*_, **__):
+        monkeypatch.setattr(tqdm, "display", display)
+        raise KeyboardInterrupt
+
+    def press_stop(event):
+        if isinstance(event, FitStarted):
+            monkeypatch.setattr(tqdm, "display", interrupt)
+
+    display = tqdm.display
+    with pytest.raises(KeyboardInterrupt):
+        LogisticRegression(callbacks=[press_stop]).fit(*rows)
+    assert ends_in_a_thread(lambda: LogisticRegression().fit(*rows))
+    assert ends_in_a_thread(lambda: tqdm.write("the user's own bars work too"))
+
+
+def ends_in_a_thread(function):
+    thread = threading.Thread(target=function, daemon=True)
+    thread.start()
+    thread.join(30.0)
+    return not thread.is_alive()
+
+
+def test_a_notice_does_not_wait_for_a_bar_that_is_being_drawn(shown, rows, monkeypatch):
+    def display_and_notify(*_, **__):
+        monkeypatch.setattr(tqdm, "display", display)
+        log = logging.getLogger("dask_dml._faults.monitor_client").warning
+        has_ended.append(ends_in_a_thread(partial(log, "one was lost")))
+
+    display = tqdm.display
+    has_ended = []
+
+    def begin(event):
+        if isinstance(event, FitStarted):
+            monkeypatch.setattr(tqdm, "display", display_and_notify)
+
+    LogisticRegression(callbacks=[begin]).fit(*rows)
+    assert has_ended == [True]
+    assert "one was lost" in shown()
+
+
 def test_trees_are_counted_and_a_validation_set_may_end_them_early(shown, rows):
     HistGradientBoostingClassifier(max_iter=4, early_stopping=True).fit(*rows)
     text = shown()

@@ -112,6 +112,8 @@ class WorkerReplacement:
         started_s = time.monotonic()
         for _ in range(_RESTART_TIMES):
             reply = await self.helpers.call(nanny, "dml_restart", _RESTART_S, worker=worker)
+            if reply == "":
+                return
             if isinstance(reply, str):  # the new worker's address, rather than an error
                 self.feed.publish(
                     "worker-restarted",

@@ -28,6 +28,7 @@ from zarr.abc.store import ByteRequest, Store
 from zarr.storage import FsspecStore, LocalStore, MemoryStore, StorePath, ZipStore
 
 from dask_dml._compat.zarr import sync
+from dask_dml._faults.interrupts import spare_workers
 from dask_dml._storage.remote_access import (
     RetryingAccess,
     is_refused,
@@ -261,6 +262,7 @@ def resolve_location(store: Any, storage_options: Mapping[str, Any] | None = Non
 
     Raises IncompatibleError if options are given for something that is not a URL.
     """
+    spare_workers()
     check_options(storage_options, store, "store")
     if isinstance(store, StoreLocation):
         return store

@@ -20,8 +20,8 @@ from typing import Any, NamedTuple
 import numpy as np
 from dask.delayed import delayed
 from numpy.typing import NDArray
-from tqdm import tqdm
 
+from dask_dml._compat.tqdm import Bar
 from dask_dml._faults.scope import using_cluster
 from dask_dml._numerics.matrix.operations import stack_rows
 from dask_dml._partitions.collections.chunking import (
@@ -236,7 +236,7 @@ def _run(
         return
     total_bytes = sum(task.nbytes for task in tasks)
     done_bytes = total_bytes - sum(task.nbytes for task in remaining)
-    bar = tqdm(
+    bar = Bar(
         desc="writing",
         total=total_bytes,
         initial=done_bytes,
