@@ -242,10 +242,10 @@ def map_to_delayed(
     return [Delayed(key, graph, layer=name) for key in mapped.__dask_keys__()]
 
 
-def has_arbitrary_order(frame: Any, has_ties: bool | None = None) -> bool:
+def has_arbitrary_order(frame: Any, has_ties: Callable[[Any], bool]) -> bool:
     """Whether a frame involves a shuffle, so that its row order can vary between computations.
 
-    A sort leaves only its ties in an arbitrary order. Its keys are read if ``has_ties`` is None.
+    A sort leaves only its ties in an arbitrary order. ``has_ties`` is given its lazy keys.
     """
     nodes = [frame.expr]
     seen = set()
@@ -258,7 +258,7 @@ def has_arbitrary_order(frame: Any, has_ties: bool | None = None) -> bool:
             continue
         seen.add(node._name)
         if isinstance(node, SetIndex | SortValues):
-            if not (_has_ties(node) if has_ties is None else has_ties):
+            if not has_ties(_get_keys(node)):
                 continue
             if node.frame.npartitions > 1:
                 return True
@@ -268,12 +268,10 @@ def has_arbitrary_order(frame: Any, has_ties: bool | None = None) -> bool:
     return False
 
 
-def _has_ties(sort: Expr) -> bool:
+def _get_keys(sort: Expr) -> Any:
     if isinstance(sort, SetIndex):
-        keys = new_collection(sort.other)
-    else:
-        keys = new_collection(sort.frame)[sort.by]
-    return bool(keys.compute().duplicated().any())
+        return new_collection(sort.other)
+    return new_collection(sort.frame)[sort.by]
 
 
 def _adds_shuffle(node: Expr) -> bool:

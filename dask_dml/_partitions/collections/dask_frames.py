@@ -505,7 +505,7 @@ def arrays_from_partitions(given: dict[str, FramePartitions]) -> dict[str, da.Ar
     from dask_dml._compat.dask import extract_tasks, has_arbitrary_order
 
     groups = _group_by_partitioning(given)
-    is_shuffled = any(has_arbitrary_order(each.frame, has_ties=False) for each in given.values())
+    is_shuffled = any(has_arbitrary_order(each.frame, lambda _: False) for each in given.values())
     layer_name = (SHUFFLED_LAYER if is_shuffled else "partitions-") + tokenize(groups)
     tasks: dict[Key, Any] = {}
     # Each task converts one partition of all frames in a group, and returns a list of blocks.

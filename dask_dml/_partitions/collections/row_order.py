@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from typing import Any
 
 import dask.array as da
 from dask.base import is_dask_collection
 
+from dask_dml._partitions.collections.compute import compute
 from dask_dml._partitions.collections.dask_arrays import with_known_chunks
 from dask_dml._partitions.collections.dask_frames import SHUFFLED_LAYER, EncodedRows, is_dask_frame
 from dask_dml.errors import DataError
@@ -29,8 +31,8 @@ def check_row_order(*given: object) -> None:
         if is_dask_collection(values) or _count_rows(values) is not None
     ]
     # The keys of a sort are read only if ties in them would matter.
-    is_in_doubt = len(inputs) > 1 and _mixes_orders(inputs, has_ties=True)
-    if is_in_doubt and _mixes_orders(inputs, has_ties=None):
+    is_in_doubt = len(inputs) > 1 and _mixes_orders(inputs, has_ties=lambda _: True)
+    if is_in_doubt and _mixes_orders(inputs, has_ties=_has_duplicates):
         raise DataError(
             "the inputs are paired by position, but some are lazy rows that Dask has shuffled, as "
             "in a merge or a sort with ties, and whose order differs in each computation: pass "
@@ -39,7 +41,12 @@ def check_row_order(*given: object) -> None:
         )
 
 
-def _mixes_orders(inputs: list[Any], has_ties: bool | None) -> bool:
+def _has_duplicates(keys: Any) -> bool:
+    (values,) = compute(keys)
+    return bool(values.duplicated().any())
+
+
+def _mixes_orders(inputs: list[Any], has_ties: Callable[[Any], bool]) -> bool:
     if all(map(is_dask_frame, inputs)):
         from dask_dml._compat.dask import share_source
 
@@ -59,7 +66,7 @@ def _mixes_orders(inputs: list[Any], has_ties: bool | None) -> bool:
     return bool(lengths) and _count_lazy_rows(shuffled) in lengths
 
 
-def _is_frozen_shuffle(values: object, has_ties: bool | None) -> bool:
+def _is_frozen_shuffle(values: object, has_ties: Callable[[Any], bool]) -> bool:
     """Whether values are a shuffled frame, or an array that we have computed from one."""
     if isinstance(values, da.Array):
         return any(str(name).startswith(SHUFFLED_LAYER) for name in values.dask.layers)
