@@ -306,6 +306,9 @@ def _run_and_wait(client: Client, request: Callable[[], Any], wait: Wait) -> Any
     async def call() -> Any:
         try:
             return await request()
+        except asyncio.CancelledError:
+            _silence_gather_tasks()
+            raise
         except Exception as error:  # noqa: BLE001 - asyncio would change the type of some errors
             errors.append(error)
 
@@ -320,6 +323,13 @@ def _run_and_wait(client: Client, request: Callable[[], Any], wait: Wait) -> Any
     if errors:
         raise errors.pop()
     return reply.result()
+
+
+def _silence_gather_tasks() -> None:
+    """Keep the tasks that a cancelled `gather` leaves behind from logging their `AllExit`."""
+    for task in asyncio.all_tasks():
+        if getattr(task.get_coro(), "__qualname__", "").startswith("Client._gather."):
+            task.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
 
 
 def intercept_graphs(client: Client, prepare: Callable[[Client], Mapping[str, bool]]) -> None:

@@ -89,12 +89,14 @@ class ProgressBar:
         # Use the text version of tqdm, because widgets are not preserved in saved notebooks.
         from dask_dml._compat.tqdm import Bar
 
-        self._bar = Bar(
+        bar = Bar(
             total=100.0, bar_format=_STAGE_FORMAT, delay=DELAY_S, leave=self._stays, file=_stream()
         )
-        self._handler = _BarHandler(self._bar)
+        self._handler = _BarHandler(bar)
         # If `close` is never called, this finalizer stops the redraw thread and restores logging.
         self._end_handler = weakref.finalize(self, self._handler.end)
+        self._bar = bar  # If Stop is pressed from here on, `close` can undo everything.
+        self._handler.begin()
 
     def _start(self, bar: Bar, run: RunSpec) -> None:
         bar.bar_format = _ROUNDS_FORMAT
@@ -233,6 +235,9 @@ class _BarHandler(logging.Handler):
         self._bar = bar
         self._is_over = threading.Event()
         self._notices: deque[str] = deque()
+
+    def begin(self) -> None:
+        """Take over the loggers, and start the timer thread."""
         for logger in _FIT_LOGGERS:
             logger.addHandler(self)
         for logger in _DASK_LOGGERS:

@@ -117,6 +117,16 @@ def test_an_interrupt_while_the_bar_is_drawn_blocks_no_other_thread(shown, rows,
     assert ends_in_a_thread(lambda: tqdm.write("the user's own bars work too"))
 
 
+def test_an_interrupt_while_the_bar_opens_leaves_the_loggers_alone(shown, rows, monkeypatch):
+    def interrupt(_):
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(threading.Thread, "start", interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        LogisticRegression().fit(*rows)
+    assert logging.getLogger("dask_dml._faults").handlers == []
+
+
 def ends_in_a_thread(function):
     thread = threading.Thread(target=function, daemon=True)
     thread.start()
