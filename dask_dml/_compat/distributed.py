@@ -711,12 +711,12 @@ def is_any_client_current() -> bool:
     return is_configured and any(each.status != "closed" for each in list(Client._instances))
 
 
-def list_own_nannies() -> list[Nanny]:
-    """Return the running nannies of this process, such as those of a `LocalCluster`."""
+def list_own_nannies(status: Status = Status.running) -> list[Nanny]:
+    """Return the nannies of this process that have a status, such as those of a `LocalCluster`."""
     # Another thread may add one, so the weak set is copied in one step.
     nannies = (reference() for reference in list(vars(Nanny._instances)["data"]))
-    running = (nanny for nanny in nannies if nanny is not None and nanny.status == Status.running)
-    return [nanny for nanny in running if nanny.loop.asyncio_loop.is_running()]
+    chosen = (nanny for nanny in nannies if nanny is not None and nanny.status == status)
+    return [nanny for nanny in chosen if nanny.loop.asyncio_loop.is_running()]
 
 
 def keep_nanny_running(nanny: Nanny) -> None:
@@ -747,7 +747,9 @@ def list_self_named_machines(cluster: Any) -> dict[object, Any]:
 async def start_missing_workers(cluster: Any) -> str:
     """Start the workers that a cluster should have but lacks. Return why that failed, if it did."""
     missing = cluster.plan - cluster.requested
-    if not missing or cluster.status != Status.running:
+    # A nanny that Dask has given up may still start its worker, which would take the name.
+    is_name_held = any(nanny.name in missing for nanny in list_own_nannies(Status.closing))
+    if not missing or is_name_held or cluster.status != Status.running:
         return ""
     logger.info("starting workers that the cluster lacks: %s", missing)
     try:

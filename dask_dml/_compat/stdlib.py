@@ -6,6 +6,7 @@ use them at once, the one that ends last restores the other's changes, for good.
 
 from __future__ import annotations
 
+import _thread
 import concurrent.futures
 import ctypes
 import re
@@ -25,6 +26,8 @@ from dask_dml._utils.context import set_within
 from dask_dml._utils.forks import freed_after_fork
 
 Receiver = Callable[[str, type[Warning]], object]
+
+_REPEAT_S = 0.05
 
 _receiver: ContextVar[Receiver | None] = ContextVar("warning_receiver", default=None)
 _printer: ContextVar[Callable[[str], None] | None] = ContextVar("printer", default=None)
@@ -82,6 +85,22 @@ class _OrderedCatcher(warnings.catch_warnings):
 # pandas, scikit-learn and Dask catch warnings all the time. Our calls enter this, so that those
 # of several threads leave no filter behind.
 ordering_catchers = Replacement(warnings, "catch_warnings", lambda _: _OrderedCatcher)
+
+
+def _repeat_interrupt(report: Callable[[Any], object], unraisable: Any) -> None:
+    is_main_thread = threading.current_thread() is threading.main_thread()
+    if is_main_thread and unraisable.exc_type is KeyboardInterrupt:
+        # At once, it would be raised in this hook, and dropped again.
+        threading.Timer(_REPEAT_S, _thread.interrupt_main).start()
+    else:
+        report(unraisable)
+
+
+# Python drops an interrupt that arrives in a finalizer, or in the callback that Dask gives the
+# garbage collector, and the call would go on.
+repeating_interrupts = Replacement(
+    sys, "unraisablehook", lambda report: partial(_repeat_interrupt, report)
+)
 
 
 class _ThreadPattern(threading.local):

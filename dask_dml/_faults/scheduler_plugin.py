@@ -192,9 +192,11 @@ class FaultMonitor(SchedulerPlugin):
         return () if shortage is None else tuple(shortage)
 
     def dml_unwatch(self, run: str) -> bool:
-        """Stop watching the workers for the fit with the ID ``run``."""
-        self._runs.require(run)
-        self._drop([run])
+        """Stop watching the workers for the fit with the ID ``run``.
+
+        The fit may have been interrupted before its registration arrived.
+        """
+        self._drop({run} & self._runs.by_id.keys())
         return True
 
     def dml_recipe(self, run: str, keys: Sequence[Key]) -> bytes:

@@ -37,7 +37,7 @@ from dask_dml._compat.distributed import (
     intercept_waits,
     is_connected,
 )
-from dask_dml._compat.stdlib import ordering_catchers
+from dask_dml._compat.stdlib import ordering_catchers, repeating_interrupts
 from dask_dml._faults.client import (
     cluster_client,
     current_client,
@@ -116,6 +116,7 @@ class Scope:
         if (client := current_client()) is not None:
             _intercept(client)
         spare_workers()
+        self._resources.enter_context(repeating_interrupts)
         # Threads would otherwise undo each other's changes to these, or keep them for good.
         self._resources.enter_context(ordering_catchers)
         self._resources.enter_context(choosing_callbacks)

@@ -127,6 +127,20 @@ def test_an_interrupt_while_the_bar_opens_leaves_the_loggers_alone(shown, rows, 
     assert logging.getLogger("dask_dml._faults").handlers == []
 
 
+def test_an_interrupt_that_arrives_in_a_finalizer_still_ends_the_fit(rows):
+    class Garbage:
+        def __del__(self):
+            raise KeyboardInterrupt
+
+    def press_stop(event):
+        if isinstance(event, FitStarted):
+            Garbage()
+
+    endless = HistGradientBoostingClassifier(max_iter=30_000, callbacks=[press_stop])
+    with pytest.raises(KeyboardInterrupt):
+        endless.fit(*rows)
+
+
 def ends_in_a_thread(function):
     thread = threading.Thread(target=function, daemon=True)
     thread.start()

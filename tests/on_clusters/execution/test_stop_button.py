@@ -6,6 +6,7 @@ import queue
 import random
 import sys
 import time
+from contextlib import suppress
 
 import pytest
 from jupyter_client.manager import start_new_kernel
@@ -85,13 +86,11 @@ def press_stop(manager, kernel, call, delay_s):
     while "begun" not in kernel.get_iopub_msg(timeout=120)["content"].get("text", ""):
         pass
     time.sleep(delay_s)
-    for _ in range(4):  # Python drops an interrupt that arrives in a finalizer.
-        manager.interrupt_kernel()
-        try:
-            return kernel.get_shell_msg(timeout=30)["content"]
-        except queue.Empty:
-            continue
-    pytest.fail(f"{call} does not stop")
+    manager.interrupt_kernel()
+    with suppress(queue.Empty):
+        return kernel.get_shell_msg(timeout=60)["content"]
+    manager.interrupt_kernel()  # Between two calls, Python may drop one in a finalizer.
+    return kernel.get_shell_msg(timeout=60)["content"]
 
 
 @pytest.mark.slow

@@ -201,7 +201,7 @@ def test_dask_repeats_a_task_that_kills_its_worker_only_on_the_first_attempt(chi
 
 
 @pytest.mark.exhaustive
-def test_a_worker_that_holds_the_gil_is_suspected_and_not_evicted(chief, until):
+def test_a_worker_that_holds_the_gil_is_suspected_and_not_evicted(chief, until, caplog):
     victim, _ = workers_of(chief)
     pid = pid_of(chief, victim)
     with MonitorClient(chief, HASTY, "hasty") as monitor:
@@ -219,6 +219,7 @@ def test_a_worker_that_holds_the_gil_is_suspected_and_not_evicted(chief, until):
         until(lambda: heard("worker-recovered", victim), "the victim speaks again")
         until(lambda: not monitor.unavailable, "no suspects")
         assert "worker-evicted" not in heard.kinds(victim)
+        assert f"worker-recovered {victim}" in caplog.text  # as the suspicion is
         again = chief.submit(os.getpid, workers=[victim], pure=False)
         assert again.result(timeout=DEADLINE_S) == pid
 
