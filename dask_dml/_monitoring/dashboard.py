@@ -22,6 +22,7 @@ from dask_dml._utils.version import __version__
 if TYPE_CHECKING:
     from prometheus_client.core import Metric
 
+# The menu lists this many fits. Those inside a search do not count.
 _MAX_FITS = 20
 _MAX_EVENTS = 500
 # The page plots at most this many rounds per fit; longer histories are downsampled evenly.
@@ -72,16 +73,53 @@ class Board:
             fit |= {name: stored[name] for name in ("rounds", "steps", "curves")}
         # A new fit starts without steps, which come from the workers through `note_steps`.
         self._fits[fit["id"]] = {"steps": {}, "curves": {}, **fit, "client": client}
-        if fit.get("candidate") and fit["rounds"]["round"] and fit["outer_id"] in self._fits:
-            # The search shares these lists of rounds, and keeps them when the fit is pushed out.
-            curves = self._fits[fit["outer_id"]]["curves"]
-            curves.setdefault(fit["candidate"], fit["rounds"])
-            if len(curves) > _MAX_CURVES:
-                del curves[next(iter(curves))]
-        while len(self._fits) > _MAX_FITS:
-            # A search must not be pushed out by its own fits.
-            oldest = next(run for run in self._fits if run != fit["outer_id"])
-            del self._fits[oldest]
+        if fit["outer_id"] in self._fits:
+            self._keep_curve(fit)
+            self._drop_inner(fit["outer_id"])
+        else:
+            self._drop_oldest()
+
+    def _keep_curve(self, fit: Mapping[str, Any]) -> None:
+        """Give a search the curve of a candidate, which it keeps when that fit is dropped."""
+        if not (fit.get("candidate") and fit["rounds"]["round"]):
+            return
+        curves = self._fits[fit["outer_id"]]["curves"]
+        # Several steps of a pipeline may have rounds, and the last one is the model.
+        if curves.get(fit["candidate"], fit)["started_s"] <= fit["started_s"]:
+            curves[fit["candidate"]] = {name: fit[name] for name in ("started_s", "rounds")}
+        if len(curves) > _MAX_CURVES:
+            del curves[next(iter(curves))]
+
+    def _drop_inner(self, outer_id: str) -> None:
+        """Drop the fits inside a search that have ended, except those that the page shows."""
+        shown = [self._get_inner(outer_id, field) for field in ("solver", "ranking")]
+        shown_ids = [fit["id"] for fit in shown if fit is not None]
+        for run, fit in list(self._fits.items()):
+            if fit["outer_id"] == outer_id and fit["ended_s"] and run not in shown_ids:
+                del self._fits[run]
+
+    def _drop_oldest(self) -> None:
+        """If the menu is full, drop its oldest fit and those inside. Running fits go last."""
+        listed = self._list_fits()
+        if len(listed) <= _MAX_FITS:
+            return
+        oldest = min(reversed(listed[1:]), key=lambda fit: fit["ended_s"] is None)
+        self._fits = {
+            run: fit
+            for run, fit in self._fits.items()
+            if oldest["id"] not in (run, fit["outer_id"])
+        }
+
+    def _list_fits(self) -> list[dict[str, Any]]:
+        """Return the fits that are not part of another, newest first."""
+        return [fit for fit in reversed(self._fits.values()) if fit["outer_id"] not in self._fits]
+
+    def _get_inner(self, outer_id: str, field: str) -> dict[str, Any] | None:
+        """Return the latest of the fits inside another that has a "solver" or a "ranking"."""
+        newest_first = reversed(self._fits.values())
+        return next(
+            (fit for fit in newest_first if fit["outer_id"] == outer_id and fit[field]), None
+        )
 
     def note(self, event: Mapping[str, Any]) -> None:
         """Store a fault event; see `FaultEvent`."""
@@ -104,20 +142,22 @@ class Board:
 
         Only the ``chosen`` fit (by default the newest) is returned in full. The others have just an
         ID, an estimator name and their start and end times. The fits inside a search are not
-        listed, but the latest is its "inner" one.
+        listed, but the latest is its "inner" one. A call that runs searches, such as a nested
+        cross-validation, has the "inner_ranking" of the latest.
         """
-        newest_first = list(reversed(self._fits.values()))
-        fits = [fit for fit in newest_first if fit["outer_id"] not in self._fits]
+        fits = self._list_fits()
         if chosen not in [fit["id"] for fit in fits]:
             chosen = fits[0]["id"] if fits else ""
         shown = []
         for fit in fits:
             if fit["id"] == chosen:
-                parts = (
-                    each for each in newest_first if each["outer_id"] == chosen and each["solver"]
-                )
-                inner = next((self._complete(each, present) for each in parts), None)
-                shown.append(self._complete(fit, present) | {"inner": inner})
+                inner = self._get_inner(chosen, "solver")
+                search = self._get_inner(chosen, "ranking")
+                parts = {
+                    "inner": inner and self._complete(inner, present),
+                    "inner_ranking": search and search["ranking"],
+                }
+                shown.append(self._complete(fit, present) | parts)
             else:
                 shown.append({name: fit[name] for name in _BRIEF_FIELDS})
         return shown
@@ -191,7 +231,9 @@ class Board:
             "faults": faults,
             "workers": _describe_workers(fit, faults, present, end_s),
             "rounds": _thin_rounds(fit["rounds"]),
-            "curves": {name: _thin_rounds(rounds) for name, rounds in fit["curves"].items()},
+            "curves": {
+                name: _thin_rounds(curve["rounds"]) for name, curve in fit["curves"].items()
+            },
         }
 
 

@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.loop import Event, FitEnded, FitStarted, RoundEnded, RunSpec, StageStarted
 from dask_dml._faults.fault_events import FaultEvent
+from dask_dml._monitoring.leaderboard import Leaderboard
 from dask_dml._numerics.environment import describe_environment
 from dask_dml._utils.display import plain_json
 from dask_dml._utils.objects import group_by
@@ -46,7 +47,6 @@ _SHOWN_COLUMNS = (
     "round", "time_s", "n_iter", "objective", "validation_loss", "gap", "passes", "kind",
 )  # fmt: skip
 _SHOWN_SIZES = ("n_rows", "n_columns", "n_blocks", "max_iter", "tol")
-_SHOWN_CANDIDATES = 10
 _SHOWN_FAULTS = ("time_s", "kind", "worker", "evidence", "action", "cost_s")
 # The name shown for a round, indexed by the highest derivative that it computes (0, 1 or 2).
 _KINDS = ("sums", "gradients", "Hessians")
@@ -143,8 +143,8 @@ class History:
     estimator: str = ""  # class name
     run_id: str = ""
     outer_id: str | None = None  # the run ID of the call, such as a search, that made this one
-    candidate: str = ""  # the parameters that a search tries in this fit
-    scores: dict[str, list[float]] = field(default_factory=dict)  # of a search, by candidate
+    candidate: str = ""  # the name under which a search shows the curve of this fit, if it does
+    leaderboard: Leaderboard | None = None  # of a search
     # The start and end of the fit, as Unix timestamps.
     started_s: float = field(default_factory=time.time)
     ended_s: float | None = None
@@ -260,7 +260,7 @@ class History:
             "steps_done": self.steps_done,
             "outer_id": self.outer_id,
             "candidate": self.candidate,
-            "candidates": self._rank_candidates(),
+            "ranking": None if self.leaderboard is None else self.leaderboard.describe(),
             "best": plain_json(self.best),
             "sent_bytes": int(self.sent_bytes),
             "stages_s": self._measure_stages(),
@@ -274,12 +274,6 @@ class History:
             "workers": self.workers.describe(),
             "faults": [{name: row[name] for name in _SHOWN_FAULTS} for row in list(self.faults)],
         }
-
-    def _rank_candidates(self) -> list[tuple[str, int, float]]:
-        """Return the name, the number of scores and their mean for a search's best candidates."""
-        # The search adds to the dict in another thread, so it is copied at once.
-        rows = [(name, len(own), sum(own) / len(own)) for name, own in dict(self.scores).items()]
-        return sorted(rows, key=lambda row: -row[2])[:_SHOWN_CANDIDATES]
 
     def add_faults(self, faults: tuple[FaultEvent, ...], number: int) -> None:
         """Record the fault events that occurred in round ``number``."""

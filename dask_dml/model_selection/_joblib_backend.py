@@ -13,7 +13,6 @@ unchanged. All others, including subclasses of known ones, go through scikit-lea
 
 from __future__ import annotations
 
-import reprlib
 from abc import abstractmethod
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -22,15 +21,14 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-import numpy as np
 from joblib import ParallelBackendBase, parallel_config, register_parallel_backend
 
 from dask_dml._compat.joblib import active_backend
 from dask_dml._compat.sklearn import is_fit_and_score, with_errors_raised
 from dask_dml._engine.job_context import current_driver
 from dask_dml._faults.client import cluster_client, is_in_task
-from dask_dml._html.formats import format_number
-from dask_dml._monitoring.stages import call_as_candidate, report_score, report_stage
+from dask_dml._monitoring.leaderboard import Leaderboard
+from dask_dml._monitoring.stages import call_as_candidate, report_stage
 from dask_dml._runtime.study import get_site
 from dask_dml._utils.objects import without_none
 from dask_dml.model_selection._candidate_fits import CandidateFit, get_split_key
@@ -52,6 +50,7 @@ class _Batch:
     calls: Any
     finish: Callable[[Any], None]
     results: list[Any] | None = None
+    index: tuple[int, int] | None = None  # of its candidate on the leaderboard, and of its fold
 
     @property
     def fit(self) -> CandidateFit | None:
@@ -61,16 +60,6 @@ class _Batch:
             return None
         estimator, X, y = arguments
         return CandidateFit(estimator, X, y, options)
-
-    @property
-    def candidate(self) -> str:
-        """The parameters that this batch tries, in short, or "" if it tries none."""
-        parameters = {} if (fit := self.fit) is None else fit.parameters
-        settings = []
-        for name, value in parameters.items():
-            text = format_number(value) if isinstance(value, float) else reprlib.repr(value)
-            settings.append(f"{name.rpartition('__')[2]}={text}")
-        return ", ".join(settings)
 
     @property
     def has_failed(self) -> bool:
@@ -158,9 +147,15 @@ class _CollectingBackend(ParallelBackendBase):
 class SharedPasses(_CollectingBackend):
     """A joblib backend that runs the fits of a search together; see `GridSearchCV`."""
 
-    def __init__(self, store: ResultStore | None = None, **options: Any) -> None:
+    def __init__(
+        self,
+        store: ResultStore | None = None,
+        leaderboard: Leaderboard | None = None,
+        **options: Any,
+    ) -> None:
         super().__init__(**options)
         self._store = store
+        self._leaderboard = leaderboard
         self._keys: dict[_Batch, str] = {}  # of the results in the store
         # The results that an interrupted search has saved. These fits still take part in joint
         # fits, since leaving them out would change the last digits of the others' results.
@@ -182,6 +177,9 @@ class SharedPasses(_CollectingBackend):
             for fit in fits.values():
                 fit.options.update(with_errors_raised(fit.options))
         self._stored = self._read_stored(fits)
+        self._list_candidates(fits)
+        for batch, result in self._stored.items():
+            self._report_scores(batch, result)
         self._n_fits += len(fits)
         self._count_finished(len(self._stored))
         with parallel_config(backend=self._fallback_backend):
@@ -193,6 +191,27 @@ class SharedPasses(_CollectingBackend):
             self._run_separately(fits)
         have_all_failed = all(batch.has_failed for batch in fits)
         self.failed = next(iter(fits.values()), None) if have_all_failed else None
+
+    def _list_candidates(self, fits: Mapping[_Batch, CandidateFit]) -> None:
+        """Add the candidates to the leaderboard. Their fits come in the order of `cv_results_`."""
+        if self._leaderboard is None:
+            return
+        for batch, fit in fits.items():
+            fold, n_folds = fit.options["split_progress"]
+            if fold == 0:
+                self._leaderboard.add(fit.parameters, n_folds)
+            batch.index = self._leaderboard.last_index, fold
+
+    def _report_scores(self, batch: _Batch, result: Mapping[str, Any]) -> None:
+        if self._leaderboard is not None and batch.index is not None:
+            self._leaderboard.record(*batch.index, result["test_scores"], result["fit_error"])
+
+    def _name_curve(self, batch: _Batch) -> str:
+        """Return the name of a fit's curve on the dashboard, which shows only first folds."""
+        if self._leaderboard is None or batch.index is None:
+            return ""
+        candidate, fold = batch.index
+        return self._leaderboard.label(candidate) if fold == 0 else ""
 
     def _read_stored(self, fits: Mapping[_Batch, CandidateFit]) -> dict[_Batch, dict[str, Any]]:
         """Return the results that an interrupted search has saved for some of these fits."""
@@ -251,7 +270,10 @@ class SharedPasses(_CollectingBackend):
         if may_use_tasks:
             self._run_on_cluster(fits)
         pending = [batch for batch in fits if batch.results is None]
-        calls = [partial(call_as_candidate, batch.candidate, fits[batch].run) for batch in pending]
+        calls = [
+            partial(call_as_candidate, self._name_curve(batch), fits[batch].run)
+            for batch in pending
+        ]
         is_lazy = any(fits[batch].is_lazy for batch in pending)
         self._finish(pending, run_with_joblib(calls, self._n_jobs, is_lazy))
 
@@ -269,9 +291,7 @@ class SharedPasses(_CollectingBackend):
     def _finish_batch(self, batch: _Batch, result: dict[str, Any]) -> None:
         """Also store the result for resuming, unless the fit has failed."""
         super()._finish_batch(batch, result)
-        scores = result["test_scores"]
-        first_score = next(iter(scores.values()), np.nan) if isinstance(scores, dict) else scores
-        report_score(batch.candidate, first_score)
+        self._report_scores(batch, result)
         if self._store is not None and batch in self._keys and not batch.has_failed:
             self._store.write(self._keys[batch], result)
 

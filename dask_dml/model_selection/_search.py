@@ -26,7 +26,9 @@ from sklearn.utils import check_random_state
 from sklearn.utils.metaestimators import available_if
 
 from dask_dml._compat.sklearn import (
+    get_metric,
     get_search_base,
+    get_sign,
     with_scorers,
 )
 from dask_dml._distributed.cached_data import cache_data
@@ -37,7 +39,8 @@ from dask_dml._inputs.containers import container_of
 from dask_dml._inputs.coordinates import check_coordinates, remember_coordinates
 from dask_dml._inputs.interop import arguments_to_memory, route_weights, takes_lazy_data
 from dask_dml._inputs.rows import get_parties, open_rows
-from dask_dml._monitoring.stages import report_stage, track_fits
+from dask_dml._monitoring.leaderboard import Leaderboard
+from dask_dml._monitoring.stages import report_stage, report_step, track_fits
 from dask_dml._numerics.matrix.operations import stack_rows
 from dask_dml._partitions.collections.compute import compute
 from dask_dml._partitions.collections.conversion import compute_columns, unwrap_if_array
@@ -61,7 +64,7 @@ from dask_dml._utils.param_validation import (
     with_parameters,
     wrong_argument,
 )
-from dask_dml._utils.pipelines import searches_cubes
+from dask_dml._utils.pipelines import flatten_pipeline, searches_cubes
 from dask_dml.core._estimator import draw_seed
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.metrics._nested_models import skip_batch_checks
@@ -140,6 +143,28 @@ def _raising_original_error(backend: SharedPasses, estimator: object) -> Iterato
         raise
 
 
+def _name_metric(scoring: Any, estimator: Any) -> str:
+    """Return what the dashboard calls the metric of a search that has only one."""
+    if isinstance(scoring, str):
+        return scoring
+    if scoring is None:
+        return _name_own_score(estimator)
+    metric = get_metric(scoring)
+    prefix = "neg_" if metric is not None and get_sign(scoring) < 0 else ""
+    return prefix + getattr(metric or scoring, "__name__", "score")
+
+
+def _name_own_score(estimator: Any) -> str:
+    """Name the metric of an estimator's `score` if it is certain, and otherwise that method."""
+    *_, last = flatten_pipeline(estimator) or [estimator]
+    module = getattr(getattr(last, "score", None), "__module__", "")
+    # An estimator that cross-validates has a `scoring` of its own.
+    is_standard = module.startswith(("sklearn.", "dask_dml.")) and not hasattr(last, "cv")
+    if is_standard and is_classifier(last):
+        return "accuracy"
+    return f"{type(estimator).__name__}.score"
+
+
 def _delegate_to_best_estimator(name: str) -> Any:
     """Create a method that delegates to the best estimator.
 
@@ -178,6 +203,8 @@ class _SearchMixin(FitsNearWorkers):
     scoring: Any
     scorer_: Any
     refit: Any
+    multimetric_: bool
+    best_index_: int
     best_estimator_: Any
     get_params: Any
     _coordinates = None  # see `remember_coordinates`
@@ -197,8 +224,12 @@ class _SearchMixin(FitsNearWorkers):
         if searches_cubes(self):
             return self._fit_cube(X, y, params)
         grids = [getattr(self, name, None) for name in _GRIDS]
-        with track_fits(self), _open_data(self.estimator, X, y, params, candidates=grids) as opened:
-            self._search(*opened)
+        leaderboard = Leaderboard(_name_metric(self.scoring, self.estimator), self.refit)
+        with (
+            track_fits(self, leaderboard),
+            _open_data(self.estimator, X, y, params, candidates=grids) as opened,
+        ):
+            self._search(*opened, leaderboard)
         remember_coordinates(self, read_coordinates(X))
         return self
 
@@ -248,14 +279,16 @@ class _SearchMixin(FitsNearWorkers):
             search.scorer_ = adapt_to_lazy_data(self.scorer_)
         return search
 
-    def _search(self, X: object, y: object, params: dict[str, Any]) -> None:
+    def _search(
+        self, X: object, y: object, params: dict[str, Any], leaderboard: Leaderboard
+    ) -> None:
         """Run scikit-learn's `fit` with our joblib backend, which shares work between the fits."""
         check_party_scoring(self.estimator, self.scoring, X)
         require_seed(type(self).__name__, getattr(self, "random_state", 0))
         given_cv = self.cv
         given_scoring = self.scoring
         cv = resolve_cv(self._get_cv(), self.estimator, X, y, params.get("groups"))
-        backend = SharedPasses(self._open_result_store(X, y, params))
+        backend = SharedPasses(self._open_result_store(X, y, params), leaderboard)
         config = parallel_config(backend=backend)
 
         def begin_refit() -> None:
@@ -283,6 +316,8 @@ class _SearchMixin(FitsNearWorkers):
                 "the positive class, as in make_scorer(f1_score, pos_label=...). A metric such as "
                 "roc_auc needs all classes in each fold"
             )
+        has_chosen = self.refit or not self.multimetric_
+        leaderboard.finish(int(self.best_index_) if has_chosen else None)
 
     def _get_cv(self) -> Any:
         return self.cv
@@ -459,9 +494,10 @@ class HalvingRandomSearchCV(
         super()._check_input_parameters(X, y, split_params)
 
     def _run_search(self, evaluate_candidates: Callable[..., Any], *, callback_ctx: object) -> None:
-        """Draw the samples of lazy folds ourselves, since scikit-learn would list their rows."""
+        """Report each step, and sample lazy folds, since scikit-learn would list their rows."""
 
         def evaluate(candidates: object, cv: Any, **options: object) -> object:
+            report_step(len(self.n_resources_) - 1, self.resource, self.n_resources_[-1])
             if self._samples_lazy_folds:
                 seed = draw_seed(check_random_state(self.random_state))
                 samples = [
@@ -602,6 +638,7 @@ class HyperbandSearchCV(_SearchParameters, _SearchMixin, BaseSearchCV):
                 cv = check_cv([(sample(n_train_rows), test) for sample, test in samplers])
                 step_info = {"iter": step, "n_resources": n_train_rows, "bracket": bracket}
                 more_results = {name: [value] * n_candidates for name, value in step_info.items()}
+                report_step(step, "n_samples", n_train_rows)
                 all_results = evaluate_candidates(candidates, cv, more_results)
 
                 candidates = self._keep_best(candidates, all_results)

@@ -136,12 +136,37 @@ def test_the_page_overlays_candidates_and_marks_the_best_iteration_and_faults(mo
     trees = HistGradientBoostingRegressor(max_iter=30, early_stopping=True)
     search = GridSearchCV(trees, {"learning_rate": [0.5, 0.9]}, cv=2).fit(X, X[:, 0])
     (fit,) = board.fits(["one"])
-    means = {name: mean for name, _, mean in fit["candidates"]}
-    assert list(fit["curves"]) == ["learning_rate=0.5", "learning_rate=0.9"]
-    assert [means[name] for name in fit["curves"]] == pytest.approx(
-        search.cv_results_["mean_test_score"]
-    )
+    assert list(fit["curves"]) == ["#0: learning_rate=0.5", "#1: learning_rate=0.9"]
     page = render("cluster.html", fits=[fit], now_s=time.time())
     assert f"best iteration by validation loss: {search.best_estimator_.best_iteration_}<" in page
     assert "<title>worker lost</title>" in page
-    assert "Loss of the latest candidates" in page
+    assert "Validation loss of the latest candidates" in page
+
+
+def test_the_fits_inside_a_search_push_no_other_fit_out():
+    board = Board()
+    for number in range(19):
+        board.record("", History("Ridge", str(number), ended_s=1.0).describe())
+    board.record("", History("GridSearchCV", "search").describe())
+    for number in range(100):
+        inner = History("Ridge", f"inner-{number}", outer_id="search", solver="newton")
+        board.record("", inner.describe())
+        inner.end()
+        board.record("", inner.describe())
+    search, *others = board.fits(())
+    assert (search["inner"]["id"], len(others)) == ("inner-99", 19)
+
+    for number in range(30):
+        board.record("", History("Ridge", f"later-{number}", ended_s=1.0).describe())
+    *later, search = board.fits((), "search")
+    assert (search["inner"]["id"], later[0]["id"], len(later)) == ("inner-99", "later-29", 19)
+
+
+def test_the_curve_of_a_pipeline_is_that_of_its_last_step():
+    board = Board()
+    board.record("", describe("search"))
+    step = {"outer_id": "search", "candidate": "#0", "solver": "any", "ranking": None}
+    board.record("", describe("pca", started_s=101.0, **step))
+    board.record("", describe("model", n_rounds=5, started_s=102.0, **step))
+    board.record("", describe("pca", first=3, n_rounds=1, started_s=101.0, ended_s=102.0, **step))
+    assert board.fits(())[0]["curves"]["#0"]["round"] == [0, 1, 2, 3, 4]
