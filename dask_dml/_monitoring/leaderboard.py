@@ -37,9 +37,29 @@ class _Row:
     step: int  # of successive halving
     n_resources: int | None
     previous_index: int | None  # of the same candidate's row in the step before
-    folds: Mapping[int, Mapping[str, float]] = field(default_factory=dict)  # scores by metric
-    means: Mapping[str, float] = field(default_factory=dict)
+    n_finished: int = 0  # folds
+    means: Mapping[str, float] = field(default_factory=dict)  # by metric
     errors: tuple[str, ...] = ()  # the type of error of each fold that has failed
+
+
+class _FoldScores:
+    """A row's scores in the order of the folds, so that their mean is exactly the search's."""
+
+    def __init__(self, n_folds: int) -> None:
+        self._is_finished = np.zeros(n_folds, bool)
+        self._by_metric = {_UNNAMED: np.full(n_folds, np.nan)}
+
+    def add(self, fold: int, scores: Mapping[str, float]) -> dict[str, float]:
+        """Store a fold's scores, and return each metric's mean over the finished folds."""
+        self._is_finished[fold] = True
+        for metric in scores.keys() - self._by_metric.keys():
+            self._by_metric[metric] = self._by_metric[_UNNAMED].copy()
+        means = {}
+        for metric, by_fold in self._by_metric.items():
+            by_fold[fold] = _get_score(scores, metric)
+            with np.errstate(invalid="ignore"):  # Infinite scores may have both signs.
+                means[metric] = float(by_fold[self._is_finished].mean())
+        return means
 
 
 class Leaderboard:
@@ -54,6 +74,7 @@ class Leaderboard:
         self._is_chosen_by_function = callable(refit)
         self._metrics: list[str] = []  # stays empty if there is only one
         self._rows: list[_Row] = []
+        self._fold_scores: list[_FoldScores] = []  # of each row
         self._full_names: defaultdict[str, set[str]] = defaultdict(set)  # by brief name
         self._step = 0
         self._resource = ""
@@ -88,6 +109,7 @@ class Leaderboard:
         )
         self._current[identity].append(row.index)
         self._full_names[row.brief_name].add(row.full_name)
+        self._fold_scores.append(_FoldScores(n_folds))
         self._rows.append(row)
 
     @property
@@ -102,15 +124,9 @@ class Leaderboard:
         else:
             scores = {_UNNAMED: scores}
         row = self._rows[index]
-        folds = {**row.folds, fold: scores}
-        means = {}
-        with np.errstate(invalid="ignore"):  # Infinite scores may have both signs.
-            for metric in self._metrics or [_UNNAMED]:
-                # In the order of the folds, the sum is rounded like that of the search.
-                by_fold = [_get_score(folds[number], metric) for number in sorted(folds)]
-                means[metric] = float(np.mean(by_fold, dtype=np.float64))
+        means = self._fold_scores[index].add(fold, scores)
         errors = (*row.errors, _name_error(traceback)) if traceback else row.errors
-        self._rows[index] = replace(row, folds=folds, means=means, errors=errors)
+        self._rows[index] = replace(row, n_finished=row.n_finished + 1, means=means, errors=errors)
 
     def finish(self, best_index: int | None) -> None:
         """Note that the search is complete, and which row it has chosen, if any."""
@@ -133,14 +149,14 @@ class Leaderboard:
 
         # A candidate is listed once: with the last budget at which it has a score, unless a
         # function has chosen another of its rows.
-        replaced = {row.previous_index for row in rows if row.folds} - {best_index}
-        scored = [row for row in rows if row.folds and row.index not in replaced]
-        n_waiting = sum(not row.folds and row.previous_index is None for row in rows)
+        replaced = {row.previous_index for row in rows if row.n_finished} - {best_index}
+        scored = [row for row in rows if row.n_finished and row.index not in replaced]
+        n_waiting = sum(not row.n_finished and row.previous_index is None for row in rows)
 
         def rank(row: _Row) -> tuple[float, ...]:
             score = _get_score(row.means, metric)
             has_no_score = math.isnan(score)
-            is_partial = len(row.folds) < row.n_folds
+            is_partial = row.n_finished < row.n_folds
             loss = 0.0 if has_no_score else -score
             return row.index != best_index, has_no_score, -row.step, is_partial, loss, row.index
 
@@ -167,7 +183,7 @@ class Leaderboard:
             "name": self._name(row),
             "n_resources": row.n_resources,
             "n_folds": row.n_folds,
-            "n_finished": len(row.folds),
+            "n_finished": row.n_finished,
             "errors": row.errors,
             "score": _get_score(row.means, metric),
             "other_scores": {other: _get_score(row.means, other) for other in other_metrics},

@@ -197,6 +197,8 @@ class SharedPasses(_CollectingBackend):
         if self._leaderboard is None:
             return
         for batch, fit in fits.items():
+            if "split_progress" not in fit.options:  # A user's code has called `cross_validate`.
+                continue
             fold, n_folds = fit.options["split_progress"]
             if fold == 0:
                 self._leaderboard.add(fit.parameters, n_folds)

@@ -6,6 +6,9 @@ import json
 import os
 import signal
 import threading
+import warnings
+from contextlib import suppress
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.error import HTTPError
 from urllib.request import urlopen
 
@@ -26,6 +29,7 @@ from dask_dml._engine.loop import StageStarted
 from dask_dml._runtime.runtime import Runtime
 from dask_dml.errors import DataError
 from dask_dml.linear_model import LogisticRegression
+from dask_dml.model_selection import GridSearchCV
 from dask_dml.preprocessing import TableVectorizer
 
 
@@ -127,7 +131,7 @@ def test_it_shows_the_stages_of_a_pipeline_from_the_first_one_on(client, page):
     assert page.get_by_text("Workers: 2").is_visible()  # the client computes some sums, too
     page.get_by_label("fit").select_option(index=1)
     page.get_by_text("done after").wait_for()
-    assert "100 rows, 1 columns" in page.locator("main").inner_text()
+    assert "100 rows, 1 column," in page.locator("main").inner_text()
 
 
 @pytest.mark.slow
@@ -271,3 +275,99 @@ def test_the_page_and_prometheus_show_the_jobs(client, page, tmp_path):
     check_nothing_stays(client)
     page.get_by_text("Jobs:").wait_for(state="detached")
     assert scrape(client, "dask_dml_jobs", "status") == dict.fromkeys(counts, 0)
+
+
+@pytest.fixture
+def proxy(client):
+    """Serve the dashboard under a prefix, and only while `is_answering` is set."""
+    prefix = "/user/ada/proxy/8787/"
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self):
+            server.is_answering.wait(60)
+            body = b""
+            if self.path.startswith(prefix):
+                with urlopen(address_of(client, self.path.removeprefix(prefix))) as answer:
+                    body = answer.read()
+            with suppress(ConnectionError):  # The browser has stopped waiting.
+                self.send_response(200 if body else 204)
+                self.end_headers()
+                self.wfile.write(body)
+
+        def log_message(self, *arguments):
+            pass
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        server.address = f"http://127.0.0.1:{server.server_port}{prefix}dml"
+        server.is_answering = threading.Event()
+        server.is_answering.set()
+        thread = threading.Thread(target=server.serve_forever)
+        thread.start()
+        yield server
+        server.is_answering.set()
+        server.shutdown()
+        thread.join()
+
+
+@pytest.mark.exhaustive
+def test_the_page_says_that_its_scheduler_hangs_and_recovers(client, proxy, page, held_fit):
+    wait_until(lambda: last_fit(client).get("ended_s", 0) is None, "a running fit")
+    page.goto(proxy.address)
+    page.get_by_text("running for").wait_for()
+    proxy.is_answering.clear()
+    page.get_by_text("The scheduler does not answer. This is the view of").wait_for()
+    proxy.is_answering.set()
+    page.get_by_role("alert").wait_for(state="hidden")
+
+
+@pytest.mark.slow
+def test_a_refresh_keeps_the_menu_and_the_scroll_position(client, page, rows):
+    def fit():
+        before = last_fit(client).get("id")
+        LogisticRegression(runtime=Runtime(client)).fit(*rows)
+        wait_until(lambda: last_fit(client).get("id") != before, "a new fit")
+
+    fit()
+    fit()
+    page.goto(address_of(client, "dml"))
+    page.add_style_tag(content=".scroll { max-height: 30px }")
+    menu = page.get_by_label("fit")
+    older = menu.select_option(index=1)
+    page.locator(f"option[selected][value='{older[0]}']").wait_for(state="attached")
+    workers = page.locator("section", has_text="Workers:").locator(".scroll")
+    workers.evaluate("table => { table.scrollTop = 20; }")
+    menu.click()
+    page.keyboard.press("Escape")
+
+    submit_function(lambda: 1 / 0, name="above")  # Its table appears above that of the workers.
+    page.get_by_text("ZeroDivisionError").wait_for()
+    fit()
+    page.locator(f"option:nth-child(3)[value='{older[0]}']").wait_for(state="attached")
+    assert menu.input_value() == older[0]
+    assert workers.evaluate("table => table.scrollTop") == 20
+
+
+LIST_CLIPPED = """() => [...document.querySelectorAll("html, section, .scroll")]
+    .filter(node => node.scrollWidth > node.clientWidth).map(node => node.innerText)"""
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("is_job", [False, True])
+def test_a_search_is_ranked_and_fits_any_screen(client, proxy, page, rows, is_job):
+    name = "<b>$x$" + "y" * 194
+    scoring = {"first": "accuracy", name: "neg_log_loss"}
+    grid = {"C": [1e-4, 1.0, 0.01], "solver": ["lbfgs", name]}
+    search = GridSearchCV(LogisticRegression(), grid, scoring=scoring, refit=name, cv=2)
+    with warnings.catch_warnings(action="ignore"):
+        search = dml.submit(search, *rows, name=name[:60]).result() if is_job else search.fit(*rows)
+    wait_until(lambda: last_fit(client).get("ended_s"), "an end")
+    shown = last_fit(client)["ranking"]["rows"]
+    assert shown[0]["index"] == search.best_index_
+    assert shown[0]["score"] == search.best_score_
+
+    page.goto(proxy.address)
+    page.get_by_text("Candidates: 6, of which 3 failed").wait_for()
+    assert f"the mean of {name} on" in page.locator("main").inner_text()
+    for width in (390, 700, 1_400):
+        page.set_viewport_size({"width": width, "height": 800})
+        assert page.evaluate(LIST_CLIPPED) == []
