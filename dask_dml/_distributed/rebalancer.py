@@ -14,6 +14,7 @@ from dask_dml._distributed.round import ClusterRound
 from dask_dml._distributed.tasks import TaskRecord
 from dask_dml._distributed.timings import RoundTimings
 from dask_dml._faults.fault_events import FaultEvent
+from dask_dml._html.formats import format_count
 from dask_dml._utils.objects import without_keys
 from dask_dml._utils.version import __version__
 
@@ -156,7 +157,7 @@ class Rebalancer:
             action = f"given nothing: its dask_dml is {incompatible[worker]}, not {__version__}"
         else:
             n_blocks = self._placement.count_blocks(worker)
-            action = f"{n_blocks} blocks given to it ({n_moved} moved in all)"
+            action = f"{format_count(n_blocks, 'block')} given to it ({n_moved} moved in all)"
         self._report_joined(worker, action)
 
     def _report_joined(self, worker: str, action: str) -> None:
@@ -178,7 +179,8 @@ class Rebalancer:
 
         n_lost = 0 if removal is None else len(self._blocks.get_blocks_by_keys(removal.lost))
         n_blocks = self._placement.count_blocks(worker)
-        action = f"its {n_blocks} blocks were reassigned" if n_blocks else "it had no blocks left"
+        blocks = "block was" if n_blocks == 1 else f"{n_blocks} blocks were"
+        action = f"its {blocks} reassigned" if n_blocks else "it had no blocks left"
         action += f"; workers now: {len(self._placement.get_usable_threads())}"
         self._context.log.report_worker(kind, worker, evidence, action, recomputed_blocks=n_lost)
 

@@ -24,6 +24,7 @@ from dask_dml._faults.client import current_client, is_in_task
 from dask_dml._faults.scope import Scope
 from dask_dml._monitoring.dashboard_client import shown_on_dashboard
 from dask_dml._monitoring.history import DONE, History
+from dask_dml._monitoring.leaderboard import Leaderboard
 from dask_dml._monitoring.progress_bar import DefaultBar, ProgressBar
 from dask_dml._utils.block_progress import block_observer
 from dask_dml._utils.call_site import without_repeated_warnings
@@ -124,11 +125,10 @@ def report_stage(stage: str, n_done: int = 0, n_total: int = 0) -> None:
         call.emit(StageStarted(call.history.estimator, stage, n_done, n_total), internal_only=True)
 
 
-def report_score(candidate: str, score: float) -> None:
-    """Record the test score of a search's candidate on one fold."""
-    if (call := _get_running_call()) is not None and candidate and math.isfinite(score):
-        scores = call.history.scores
-        scores[candidate] = [*scores.get(candidate, ()), float(score)]
+def report_step(step: int, resource: str, n_resources: int) -> None:
+    """Say which step of successive halving a search begins, and its budget."""
+    if (call := _get_running_call()) is not None and call.history.leaderboard is not None:
+        call.history.leaderboard.begin_step(step, resource, n_resources)
 
 
 def call_as_candidate(candidate: str, function: Callable[[], T]) -> T:
@@ -142,9 +142,10 @@ def call_as_candidate(candidate: str, function: Callable[[], T]) -> T:
 
 
 @contextmanager
-def track_fits(owner: object) -> Iterator[None]:
+def track_fits(owner: object, leaderboard: Leaderboard | None = None) -> Iterator[None]:
     """Track a call that fits many models, such as a search. They give each warning only once."""
     with track_call(owner) as call, without_repeated_warnings():
+        call.history.leaderboard = leaderboard
         call.begin("reading the rows")
         yield
 

@@ -31,6 +31,7 @@ from dask_dml._faults.recovery.quarantine import Quarantine
 from dask_dml._faults.shortage import Shortage
 from dask_dml._faults.task_keys import attempt_of, is_fit_task, is_supervised
 from dask_dml._faults.worker_demand import UNAVAILABLE_RESOURCE
+from dask_dml._html.formats import format_count
 from dask_dml._utils.worker_memory import explain_small_workers
 from dask_dml.errors import ClusterError
 
@@ -127,7 +128,7 @@ class GraphRecovery:
     def _move(self, tasks: Collection[TaskState], worker: WorkerState, evidence: str) -> None:
         if tasks:
             reschedule_tasks(self._scheduler, [task.key for task in tasks])
-            action = f"{len(tasks)} tasks given to other workers"
+            action = f"{format_count(len(tasks), 'task')} given to other workers"
             self._publish("work-duplicated", worker.address, evidence, action)
 
     def is_blocking_shuffle(self, worker: WorkerState) -> bool:
