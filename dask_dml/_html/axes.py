@@ -6,23 +6,26 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import Literal
 
 import numpy as np
 
-from dask_dml._html.formats import format_date, format_number, format_percent
+from dask_dml._html.formats import format_date, format_number, format_percent, format_time
 
 Scale = Literal["number", "whole", "percent", "date", "log"]
 
 _MAX_INTERVALS = 5
 # The labels under the narrowest chart have room for this many characters.
-_MAX_CHARACTERS = 48
+_MAX_CHARACTERS = 36
 _MONTH_STEPS = (1, 2, 3, 6, 12, 24, 60, 120, 600, 1_200, 12_000, 120_000)
 _MIN_DAYS_FOR_MONTHS = 90
+_MINUTE_STEPS = (1, 2, 5, 10, 15, 30, 60, 120, 180, 360, 720)
+_MAX_DAYS_FOR_HOURS = 2.0
 _FORMATS: dict[Scale, Callable[[float], str]] = {
     "number": lambda value: format_number(value, 7),
     "whole": lambda value: format_number(value, 15),
-    "percent": format_percent,
+    "percent": lambda value: format_percent(value, 5),
     "date": format_date,
     "log": "{:.0e}".format,
 }
@@ -55,7 +58,15 @@ class Axis:
 
     def format(self, value: float) -> str:
         """Return the label of a value."""
+        if self._has_hours:
+            return format_time(value, span_days=1.0).split()[-1]
         return _FORMATS[self.scale](value)
+
+    @property
+    def caption(self) -> str:
+        """The dates of an axis whose labels tell only the time of day."""
+        dates = dict.fromkeys(map(format_date, (self.low, self.high))) if self._has_hours else {}
+        return " to ".join(dates)
 
     @property
     def ticks(self) -> list[float]:
@@ -65,7 +76,9 @@ class Axis:
         span = self.high - self.low
         unit = 10.0 ** math.floor(math.log10(span / _MAX_INTERVALS))
         step = next(n * unit for n in (1, 2, 5, 10) if span / (n * unit) <= _MAX_INTERVALS + 1e-9)
-        if self.scale in ("whole", "date", "log"):
+        if self._has_hours:
+            step = next(n for n in _MINUTE_STEPS if 1_440 * span / n <= _MAX_INTERVALS) / 1_440
+        elif self.scale in ("whole", "date", "log"):
             step = max(step, 1.0)
         multiples = range(
             math.ceil(self.low / step - 1e-9), math.floor(self.high / step + 1e-9) + 1
@@ -76,8 +89,18 @@ class Axis:
     def spaced_ticks(self) -> list[float]:
         """Those of the ticks whose labels fit side by side."""
         ticks = self.ticks
-        n_characters = sum(len(self.format(tick)) + 2 for tick in ticks)
-        return ticks[:: math.ceil(n_characters / _MAX_CHARACTERS) or 1]
+        stride = 1
+        while any(self._overlap(*neighbors) for neighbors in pairwise(ticks[::stride])):
+            stride += 1
+        return ticks[::stride]
+
+    def _overlap(self, left: float, right: float) -> bool:
+        n_needed = (len(self.format(left)) + len(self.format(right))) / 2 + 1
+        return n_needed > _MAX_CHARACTERS * (self.locate(right) - self.locate(left)) / 100
+
+    @property
+    def _has_hours(self) -> bool:
+        return self.scale == "date" and self.high - self.low < _MAX_DAYS_FOR_HOURS
 
     def _list_month_starts(self) -> list[float]:
         first, last = np.array([self.low, self.high]).astype("M8[D]").astype("M8[M]").astype(int)

@@ -12,6 +12,14 @@ from dask_dml._html import axes, formats
 if TYPE_CHECKING:
     from jinja2 import Environment
 
+# Jupyter typesets text between dollar signs. These classes turn that off in MathJax 2 and 3.
+_NO_MATH = "tex2jax_ignore mathjax_ignore"
+
+
+def wrap_for_notebook(html: str) -> str:
+    """Return the HTML of a cell's output, in which a text such as "$5-$9" is not a formula."""
+    return f'<div class="{_NO_MATH}" style="overflow-x: auto">{html}</div>'
+
 
 def render(template: str, **values: object) -> str:
     """Return the HTML of a template such as "report.html". All values are escaped."""
@@ -33,6 +41,7 @@ def _make_environment() -> Environment:
     environment.policies["json.dumps_kwargs"] = {}  # Keys keep their order.
     environment.filters |= {
         "number": formats.format_number,
+        "score": formats.format_score,
         "whole": formats.format_whole,
         "counted": formats.format_count,
         "percent": formats.format_percent,
@@ -40,6 +49,7 @@ def _make_environment() -> Environment:
         "date": formats.format_date,
         "clock": formats.format_clock,
         "describe_gap": formats.describe_gap,
+        "shortened": formats.shorten_names,
         "bytes": format_bytes,
     }
     environment.globals |= {

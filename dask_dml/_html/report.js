@@ -3,7 +3,9 @@
 const counts = JSON.parse(document.getElementById("data").textContent).report.results?.thresholds;
 const format = (x, n = 4) => x.toLocaleString("en", {maximumSignificantDigits: n});
 const whole = (x) => Math.round(x).toLocaleString("en");
-const ratio = (part, total) => total ? `${format(100 * part / total, 3)}\u00a0%` : "undefined";
+// Only all is 100 %, so a share that would be rounded up to it gets more digits.
+const percent = (x, n = 3) => x < 1 && format(100 * x, n) === "100" ? percent(x, n + 1) : `${format(100 * x, n)}\u00a0%`;
+const ratio = (part, total) => total ? percent(part / total) : "undefined";
 
 function showCosts() {
   const [positiveCost, negativeCost] = [...document.querySelectorAll("input")].map((input) => input.value);

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import math
+import textwrap
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
 import pandas as pd
 
+from dask_dml._html.formats import format_percent, shorten_names
 from dask_dml._utils.objects import shorten_list
 from dask_dml._utils.typing import Array
 from dask_dml.inspection._effects import STABILITY, stability_index
@@ -25,6 +27,8 @@ _PER_ROW = 3
 _N_BINS = 16
 _N_CATEGORIES = 8
 _LABEL_LENGTH = 24
+_TITLE_LENGTH = 90
+_TITLE_WIDTH = 32
 _COLORS = LINE, FAULT
 
 
@@ -52,12 +56,14 @@ def plot_columns(profiles: Mapping[str, ProfiledTable], titles: Mapping[str, str
     n_across = min(len(titles), _PER_ROW)
     n_down = math.ceil(len(titles) / _PER_ROW)
     figure = plt.figure(figsize=(4.0 * n_across, 2.9 * n_down), layout="constrained")
+    short_titles = shorten_names(titles.values(), _TITLE_LENGTH)
     # A dollar sign in a category is not a formula.
     with plt.rc_context({"text.parse_math": False}):
-        for number, (name, title) in enumerate(titles.items(), 1):
+        for number, (name, title) in enumerate(zip(titles, short_titles, strict=True), 1):
             ax = figure.add_subplot(n_down, n_across, number)
             _draw_column(ax, name, profiles)
-            ax.set_title(title, loc="left", fontsize="medium", fontweight="bold")
+            lines = textwrap.fill(title, _TITLE_WIDTH)
+            ax.set_title(lines, loc="left", fontsize="medium", fontweight="bold")
             ax.spines[["top", "right"]].set_visible(False)
     plt.close(figure)  # Otherwise a notebook would display the returned figure twice.
     return figure
@@ -91,7 +97,7 @@ def _draw_column(ax: Axes, name: str, profiles: Mapping[str, ProfiledTable]) -> 
 
 def _add_legend_entry(ax: Axes, label: str, color: str, missing_fraction: float) -> None:
     """List a profile in the legend, with its fraction of missing values."""
-    missing = f"{missing_fraction:.1%} missing"
+    missing = f"{format_percent(missing_fraction)} missing"
     legend_entry = f"{label}, {missing}" if label else missing
     # This draws nothing, but adds the entry to the legend.
     ax.fill_between([], [], color=color, alpha=0.6, label=legend_entry)
@@ -166,6 +172,6 @@ def _draw_bars(ax: Axes, fractions: pd.DataFrame) -> None:
     height = 0.8 / fractions.shape[1]
     for k, (color, values) in enumerate(fractions.items()):
         ax.barh(rows - 0.4 + k * height, 100 * values, height, align="edge", color=color, alpha=0.6)
-    ax.set_yticks(rows, [str(label)[:_LABEL_LENGTH] for label in fractions.index])
+    ax.set_yticks(rows, shorten_names(fractions.index, _LABEL_LENGTH))
     ax.set_ylim(1.3 * len(fractions), -0.6)  # room for the legend
     ax.set_xlabel("% of the values")

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pandas as pd
 
+from dask_dml._html.printed import Printed
 from dask_dml._monitoring.stages import report_stage, with_progress
 from dask_dml._numerics.matrix.statistics import (
     Counts,
@@ -19,7 +20,6 @@ from dask_dml._tables.block_statistics import (
     MEDIAN_RANK,
     Columns,
 )
-from dask_dml._utils.display import Printed
 from dask_dml._utils.objects import shorten_list
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError

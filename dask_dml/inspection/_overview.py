@@ -11,10 +11,16 @@ import numpy as np
 import pandas as pd
 from numpy.typing import NDArray
 
-from dask_dml._html.formats import format_date, format_minute, format_number, format_percent
+from dask_dml._html.formats import (
+    count_digits,
+    format_number,
+    format_percent,
+    format_time,
+    shorten_names,
+)
 from dask_dml._numerics.matrix.statistics import ColumnStatistics
 from dask_dml._partitions.values.dtypes import read_floats
-from dask_dml._utils.objects import shorten_reprs
+from dask_dml._utils.objects import shorten_reprs, shorten_text
 from dask_dml._utils.typing import Array
 from dask_dml.inspection._raw_columns import RawColumn
 
@@ -76,7 +82,11 @@ class Target:
             return None
         if family == "category" or (family == "number" and len(counts) <= 2):
             return cls._of_classes(name, sample, counts)
-        show = format_date if family == "time" else partial(format_number, n_digits=3)
+        low = float(sample.min())
+        high = float(sample.max())
+        show = partial(format_number, n_digits=count_digits(low, high, at_least=3))
+        if family == "time":
+            show = partial(format_time, span_days=high - low)
         label = TargetLabel(name, f"mean of {name}", sample.mean(), show)
         ranks = np.asarray(sample.rank(pct=True).fillna(0.0), np.float64)
         return cls(label, sample.to_numpy(), ranks[:, None], np.asarray(sample.notna(), np.float64))
@@ -87,7 +97,8 @@ class Target:
         shown = counts.index.max() if len(counts) == 2 else counts.index[0]
         values = (labels == shown).astype(float).where(labels.notna())
         show = partial(format_percent, n_digits=2)
-        label = TargetLabel(name, f"rate of {name} = {_shorten(shown)}", values.mean(), show)
+        measure = f"rate of {name} = {shorten_text(_name_value(shown))}"
+        label = TargetLabel(name, measure, values.mean(), show)
         n_shown = min((counts >= _MIN_CLASS_ROWS).sum(), _MAX_CLASSES)
         codes = counts.index.get_indexer(pd.Index(labels))
         is_in_class = codes[:, None] == np.arange(n_shown)
@@ -128,8 +139,9 @@ class ColumnOverview:
     n_distinct: int = 0
     is_lower_bound: bool = False  # whether there may be more distinct values
     is_id: bool = False
-    summary: str = ""
-    is_histogram: bool = False
+    summary: str = ""  # for a table of text
+    caption: str = ""  # the same facts, in words that do not read as the axis of the histogram
+    ends: tuple[str, str] | None = None  # the labels of a histogram's outer bars
     labels: list[str] = field(default_factory=list)
     fractions: list[float] = field(default_factory=list)
     target_means: list[float | None] = field(default_factory=list)  # for each bar
@@ -176,6 +188,7 @@ def describe_column(column: ColumnData, target: Target | None) -> ColumnOverview
         groups = _draw_histogram(overview, column)
     if column.raw.is_duration:
         overview.summary = f"seconds: {overview.summary}"
+        overview.caption = f"seconds: {overview.caption}".removesuffix(": ")
     if target is not None and column.name != target.label.name:
         n_bars = len(overview.labels)
         groups = np.where(column.sample.isna(), n_bars, groups)
@@ -208,11 +221,11 @@ def _resembles_id(column: ColumnData, counts: pd.Series[int]) -> bool:
     return column.raw.family == "number" and all(value.is_integer() for value in counts.index)
 
 
-def _shorten(value: object) -> str:
-    text = (
-        f"{value:.10g}" if isinstance(value, float) else " ".join(str(value).split()) or repr(value)
-    )
-    return text if len(text) <= _LABEL_LENGTH else f"{text[: _LABEL_LENGTH - 1]}…"
+def _name_value(value: object) -> str:
+    """Return a value as one line of text."""
+    if isinstance(value, float):
+        return f"{value:.15g}" if value % 1 == 0 else f"{value:.10g}"
+    return " ".join(str(value).split()) or repr(value)
 
 
 def _list_commonest(
@@ -220,7 +233,7 @@ def _list_commonest(
 ) -> NDArray[np.intp]:
     """Give a row a bar for each of some values. Return the bar of each sampled value, or -1."""
     values = fractions.index
-    overview.labels = list(map(_shorten, values))
+    overview.labels = shorten_names(map(_name_value, values), _LABEL_LENGTH)
     overview.fractions = fractions.tolist()
     pairs = zip(overview.labels, overview.fractions, strict=True)
     overview.summary = ", ".join(
@@ -231,18 +244,19 @@ def _list_commonest(
 
 def _draw_histogram(overview: ColumnOverview, column: ColumnData) -> NDArray[np.intp]:
     """Give a row a histogram, whose outer bars include the tails. Return each sampled row's bar."""
-    show: Callable[[float], str]
     if column.raw.kind == "time":
-        is_short = column.raw.days.maximum - column.raw.days.minimum < 2.0
-        show = format_minute if is_short else format_date
+        statistics = column.raw.days
+        show = partial(format_time, span_days=statistics.maximum - statistics.minimum)
         values = column.raw.sampled_days
-        overview.summary = f"{show(column.raw.days.minimum)} to {show(column.raw.days.maximum)}"
+        _summarize(overview, statistics, show, facts=[])
     else:
-        show = format_number
+        statistics = column.statistics
         values = column.quantiles[np.isfinite(column.quantiles)]
+        n_digits = count_digits(float(values[0]), float(values[-1])) if len(values) else 4
+        show = partial(_format_value, n_digits=n_digits)
         if len(values) and column.sample.notna().any():  # Parties have only their quantiles.
             values = np.clip(column.sample.dropna().to_numpy(), values[0], values[-1])
-        overview.summary = _summarize_numbers(column.statistics)
+        _summarize(overview, statistics, show, facts=_list_moments(statistics, n_digits))
     if not len(values):
         return np.full(len(column.sample), -1)
     values = np.clip(values, -_MAX_DRAWN, _MAX_DRAWN)
@@ -251,27 +265,46 @@ def _draw_histogram(overview: ColumnOverview, column: ColumnData) -> NDArray[np.
         step = np.ceil((values.max() - values.min() + 1) / _N_BARS)
         edges = values.min() + step * np.arange((values.max() - values.min()) // step + 2)
     bars = np.searchsorted(edges[1:-1], values, side="right")
-    overview.is_histogram = True
+    low = show(values.min())
+    high = show(values.max())
+    overview.ends = (
+        low if low == show(statistics.minimum) else f"≤ {low}",
+        high if high == show(statistics.maximum) else f"≥ {high}",
+    )
     overview.labels = [f"from {show(edge)}" for edge in edges[:-1]]
+    overview.labels[0] = f"from {show(statistics.minimum)}"
     overview.fractions = (np.bincount(bars, minlength=len(edges) - 1) / len(bars)).tolist()
     return np.searchsorted(edges[1:-1], column.sample.to_numpy(float), side="right")
 
 
-def _summarize_numbers(statistics: ColumnStatistics) -> str:
+def _summarize(
+    overview: ColumnOverview,
+    statistics: ColumnStatistics,
+    show: Callable[[float], str],
+    facts: list[str],
+) -> None:
+    """Give a row its range, followed by other facts."""
+    low = show(statistics.minimum)
+    high = show(statistics.maximum)
+    has_range = statistics.n_finite > 0
+    overview.summary = ", ".join([f"{low} to {high}", *facts] if has_range else facts)
+    overview.caption = ", ".join([f"min {low}", f"max {high}", *facts] if has_range else facts)
+
+
+def _list_moments(statistics: ColumnStatistics, n_digits: int) -> list[str]:
     facts = []
     if statistics.n_finite:
-        facts.append(" to ".join(map(_format_extreme, (statistics.minimum, statistics.maximum))))
-        facts.append(f"mean {format_number(statistics.mean)}")
+        facts.append(f"mean {format_number(statistics.mean, n_digits)}")
     if statistics.n_finite > 1:
         facts.append(f"std {format_number(float(np.sqrt(statistics.sample_variance)))}")
     if statistics.infinite:
         facts.append(f"{statistics.infinite:,} infinite")
-    return ", ".join(facts)
+    return facts
 
 
-def _format_extreme(value: float) -> str:
-    """Keep all digits of a whole number, which may be a year or an id."""
-    return f"{value:.15g}" if value % 1 == 0 else format_number(value)
+def _format_value(value: float, n_digits: int) -> str:
+    """Keep all digits of a whole number, which may be an id."""
+    return f"{value:.15g}" if value % 1 == 0 else format_number(value, n_digits)
 
 
 def _group_similar_values(column: ColumnData) -> NDArray[np.intp]:

@@ -16,8 +16,9 @@ import scipy.sparse
 from numpy.typing import ArrayLike, NDArray
 
 from dask_dml._engine.query import Block
-from dask_dml._html.formats import format_count
-from dask_dml._html.rendering import render
+from dask_dml._html.formats import format_count, format_percent, format_shape
+from dask_dml._html.printed import Printed
+from dask_dml._html.rendering import render, wrap_for_notebook
 from dask_dml._inputs.rows import Rows, open_rows
 from dask_dml._monitoring.stages import with_progress
 from dask_dml._numerics.matrix.operations import BlockMatrix, as_csr, as_dense
@@ -42,7 +43,6 @@ from dask_dml._tables.block_statistics import (
     summarize_sample,
 )
 from dask_dml._tables.encoding.summaries import count_drawn_rows
-from dask_dml._utils.display import Printed
 from dask_dml._utils.objects import join_reprs, shorten_reprs
 from dask_dml._utils.paths import without_secrets
 from dask_dml.errors import DataError
@@ -254,15 +254,23 @@ class Profile(Printed):
     @property
     def _title(self) -> str:
         n_columns = len(self._rows) if len(self._rows) < _MAX_DESCRIBED else len(self.columns)
-        return (
-            f"{self.source}: {format_count(self.n_rows, 'row')} x "
-            f"{format_count(n_columns, 'column')} in "
-            f"{format_count(len(self.features.blocks), 'row block')}"
-        )
+        blocks = format_count(len(self.features.blocks), "row block")
+        return f"{self.source}: {format_shape(self.n_rows, n_columns)} in {blocks}"
 
     def _parts(self) -> list[str | pd.DataFrame]:
-        overview = self.overview.round(2).astype(object).fillna("")
+        overview = self.overview.iloc[self._order_rows()]
+        if self._target is not None:
+            explains = overview["explains"].dropna().map(lambda each: format_percent(each, 2))
+            overview = overview.assign(explains=explains.astype(object)).fillna({"explains": ""})
         return [self._title, *self.hints, *self.omissions, overview, *self._list_details()]
+
+    def _order_rows(self) -> list[int]:
+        """If not all rows are shown, put the target first, and then those that explain most."""
+        if self._target is None or len(self._rows) <= (self._max_rows or 0):
+            return list(range(len(self._rows)))
+        is_target = self.overview.index == self._target.name
+        strengths = np.where(is_target, np.inf, self.overview["explains"].fillna(0.0))
+        return list(np.argsort(-strengths, kind="stable"))
 
     def _list_details(self) -> list[str | pd.DataFrame]:
         # If a study does not compare its sites, their only block would repeat the first row.
@@ -281,10 +289,8 @@ class Profile(Printed):
         return [*tables, "\n".join(sentences)] if sentences else [*tables]
 
     def _repr_html_(self) -> str:
-        rows = self._rows
-        if len(rows) > (self._max_rows or 0):  # Those that say most about the target are shown.
-            rows = sorted(rows, key=lambda row: -np.nan_to_num(row.strength, nan=0.0))
-        return render(
+        rows = [self._rows[position] for position in self._order_rows()]
+        page = render(
             "profile.html",
             title=self._title,
             hints=[*self.hints, *self.omissions],
@@ -294,6 +300,7 @@ class Profile(Printed):
             target=self._target,
             details="".join(map(self._as_html, self._list_details())),
         )
+        return wrap_for_notebook(page)
 
 
 def _tabulate_overview(rows: Sequence[ColumnOverview], has_target: bool) -> pd.DataFrame:
@@ -694,12 +701,12 @@ def _merge_selected(
 
 def _describe(row: Any) -> str:
     """Describe one outlier in a sentence."""
+    value = format_percent(row.value)
+    rest = format_percent(row.rest)
     if row.what == "missing":
-        description = f"{row.value:.1%} of {row.name} is missing, versus {row.rest:.1%} in the rest"
+        description = f"{value} of {row.name} is missing, versus {rest} in the rest"
     elif row.what == "class":
-        description = (
-            f"{row.value:.1%} of the rows are {row.name}, versus {row.rest:.1%} in the rest"
-        )
+        description = f"{value} of the rows are {row.name}, versus {rest} in the rest"
     else:
         side = "above" if row.effect > 0.0 else "below"
         description = (

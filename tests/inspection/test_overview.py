@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pickle
+import re
 
 import dask.dataframe as dd
 import numpy as np
@@ -11,6 +12,7 @@ import pytest
 
 import dask_dml as dml
 from dask_dml.errors import DataError, IncompatibleError
+from dask_dml.linear_model import LinearRegression
 
 N = 2_000
 RNG = np.random.default_rng(0)
@@ -76,6 +78,42 @@ def test_the_target_is_averaged_over_the_bars_of_a_column():
     assert f"{means[np.nan]:.0f} if missing" in page
 
 
+@pytest.mark.parametrize(
+    ("values", "ends", "caption"),
+    [
+        ([80, *range(200, 1_200), 4983], ("≤ 209", "≥ 1190"), "min 80, max 4983, mean"),
+        (list(range(1950, 1960)) * 50, ("1950", "1959"), "min 1950, max 1959, mean 1954.5"),
+        (np.repeat([40.701, 40.702, 40.703, 40.704], 9), ("40.701", "40.704"), "min 40.701"),
+        (
+            pd.date_range("2024-03-05 06:00", periods=20, freq="s"),
+            ("2024-03-05 06:00:00", "2024-03-05 06:00:19"),
+            "min 2024-03-05 06:00:00, max",
+        ),
+    ],
+)
+def test_a_histogram_labels_the_ends_of_its_bars(values, ends, caption):
+    page = dml.profile(pd.DataFrame({"x": values}))._repr_html_()
+    assert '<div class="ends"><span>{}</span><span>{}</span>'.format(*ends) in page
+    assert caption in page
+
+
+def test_nearly_all_is_not_shown_as_all():
+    rows = np.arange(1_000)
+    page = dml.profile(pd.DataFrame({"x": np.where(rows < 3, rows, np.nan)}))._repr_html_()
+    assert "99.7\xa0%" in page
+
+
+def test_notebooks_are_told_not_to_typeset_dollar_signs(tmp_path):
+    table = TABLE[["km", "fee"]].rename(columns={"km": "$25k-$50k"})
+    result = dml.profile(table)
+    dataset = dml.write_dataset(tmp_path / "rows.zarr", table, KM)
+    model = LinearRegression().fit(table, RNG.normal(size=N))
+    for shown in (result, dml.compare(result, result), dataset, model, model.summary()):
+        page = shown._repr_html_()
+        assert "$25k-$50k" in page
+        assert page.startswith('<div class="tex2jax_ignore mathjax_ignore"')
+
+
 def test_distinct_values_from_a_sample_are_a_lower_bound_and_no_rows_are_kept():
     result = dml.profile(np.random.default_rng(1).normal(size=(100_000, 2)), target="x1")
     assert result.overview["distinct"].tolist() == ["65,536+"] * 2
@@ -87,7 +125,8 @@ def test_a_wide_table_stays_short_and_shows_its_leak():
     result = dml.profile(X.assign(y=X["c700"] > 0.0), target="y")
     page = result._repr_html_()
     assert page.count("<tr>") < 40
-    assert "<strong>c700</strong>" in page
+    assert re.findall("<strong>(.*?)</strong></td>", page)[:2] == ["y", "c700"]
+    assert re.findall(r"^(\w+) +number", repr(result), re.MULTILINE)[:2] == ["y", "c700"]
     assert "alone: 'c700'." in result.hints[0]
     assert len(repr(result).splitlines()) < 50
 

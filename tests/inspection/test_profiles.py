@@ -253,7 +253,7 @@ class TestOutliers:
             [1, "missing", "x2", 0.5, 0.0],
         ]
         assert found["effect"].tolist() == pytest.approx([np.pi, np.pi / 2])
-        assert found["words"][1] == "block 1: 50.0% of x2 is missing, versus 0.0% in the rest"
+        assert found["words"][1] == "block 1: 50\xa0% of x2 is missing, versus 0\xa0% in the rest"
 
     def test_blocks_with_other_classes_are_named(self, rows, tmp_path):
         y = np.random.default_rng(6).choice(["a", "b", "c"], 2_000)
@@ -263,7 +263,7 @@ class TestOutliers:
         assert set(zip(found["block"], found["what"], found["name"], strict=True)) == {
             (0, "class", label) for label in "abc"
         }
-        assert found["words"][0].startswith("block 0: 100.0% of the rows are a, versus ")
+        assert found["words"][0].startswith("block 0: 100\xa0% of the rows are a, versus ")
 
     def test_only_one_of_two_classes_is_named(self, rows, tmp_path):
         ds = dml.write_dataset(tmp_path / "d.zarr", rows, np.arange(2_000) < 200, chunks=200)
@@ -397,3 +397,10 @@ def test_workers_do_not_import_pandas():
     code += "print('pandas' in sys.modules)"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == "False"
+
+
+@pytest.mark.slow
+def test_a_plot_keeps_long_categories_distinct():
+    names = [f"MEDIAN_HOUSEHOLD_INCOME_OF_{year}" for year in (2022, 2023)]
+    (ax,) = dml.profile(pd.DataFrame({"source": names * 50})).plot().axes
+    assert sorted(label.get_text()[-4:] for label in ax.get_yticklabels()) == ["2022", "2023"]

@@ -1,6 +1,8 @@
-"""Reports of models, as a browser shows them."""
+"""Reports of models and profiles of tables, as a browser shows them."""
 
 from __future__ import annotations
+
+import itertools
 
 import numpy as np
 import pandas as pd
@@ -10,16 +12,29 @@ from sklearn.pipeline import make_pipeline
 from support.browser import open_page
 
 import dask_dml as dml
-from dask_dml.ensemble import HistGradientBoostingClassifier
+from dask_dml.ensemble import HistGradientBoostingClassifier, HistGradientBoostingRegressor
 from dask_dml.linear_model import LinearRegression, LogisticRegression
 from dask_dml.preprocessing import TableVectorizer
 
-# Whatever is wider than its place, unless it can be scrolled, and cards without content.
+WIDTHS = (390, 700, 1_400)
+LONG = "<b>$a$</b> \\(x\\)".ljust(200, "W")
+INCOMES = [f"CENSUS_TRACT_MEDIAN_HOUSEHOLD_INCOME_{year}" for year in (2022, 2023)]
+# Whatever is wider than its place, labels of charts that stick out or overlap, and empty cards.
 FAULTS = """() => {
+  document.querySelectorAll("details").forEach((each) => each.open = true);
   const isCut = (node) => node.clientWidth && node.scrollWidth > node.clientWidth + 1;
   const isEmpty = (node) => node.tagName === "SECTION" && node.children.length < 2;
-  return [...document.querySelectorAll("main, section, section :not(label)")]
-    .filter((node) => isEmpty(node) || isCut(node) && !node.closest(".scroll, .across, svg"))
+  const labels = [...document.querySelectorAll("svg text")];
+  const box = (node) => node.getBoundingClientRect();
+  const overlap = (a, b) => a.left < b.right && b.left < a.right && Math.abs(a.top - b.top) < 9;
+  const isHidden = (label) => {
+    const [own, card] = [box(label), box(label.closest("section"))];
+    return own.left < card.left || own.right > card.right
+      || labels.some((other) => other !== label && overlap(own, box(other)));
+  };
+  return [...document.querySelectorAll("html, body :not(svg, svg *)")]
+    .filter((node) => isEmpty(node) || isCut(node))
+    .concat(labels.filter(isHidden))
     .map((node) => node.outerHTML.slice(0, 200));
 }"""
 
@@ -38,7 +53,20 @@ def table():
 
 
 @pytest.fixture(scope="module")
-def reports(table, tmp_path_factory):
+def awkward():
+    """A table with long names, markup, years and the times of one day, and a score of its rows."""
+    rng = np.random.default_rng(0)
+    X = pd.DataFrame(rng.normal(6e5, 1e5, (1_000, 3)), columns=[*INCOMES, LONG])
+    X["dest_altitude"] = rng.gamma(2.0, 100.0, len(X))
+    X["built"] = rng.integers(1890, 2020, len(X))
+    score = ((X - X.mean()) / X.std()).sum(axis=1)
+    X["band"] = rng.choice(["$25k-$50k", f"{LONG}1", f"{LONG}2"], len(X))
+    X["seen"] = pd.Timestamp("2024-03-05 06:00") + pd.to_timedelta(X.index * 50, "s")
+    return X, score + 2.0 * (X["band"] == "$25k-$50k")
+
+
+@pytest.fixture(scope="module")
+def reports(table, awkward, tmp_path_factory):
     """Reports of two classes, three classes and numbers, by their names."""
     folder = tmp_path_factory.mktemp("reports")
     km = table["km"]
@@ -46,7 +74,13 @@ def reports(table, tmp_path_factory):
     country = table["country_of_the_customer"]
     rest = table.iloc[:, :2]
     trees = TableVectorizer(for_trees=True), HistGradientBoostingClassifier(max_iter=5)
+    odd, score = awkward
+    classes = pd.qcut(score, 8, [f"{LONG}{k}" for k in range(4)] + list("abcd")).astype(str)
+    amounts = TableVectorizer(for_trees=True), HistGradientBoostingRegressor(max_iter=20)
     for name, steps, X, y in (
+        ("odd-linear", (TableVectorizer(), LogisticRegression()), odd, (score > 0).rename("$y$")),
+        ("odd-classes", trees, odd, classes),
+        ("odd-numbers", amounts, odd, 1e7 * score),
         ("linear", (TableVectorizer(), LogisticRegression()), table, late),
         ("trees", trees, rest, country),
         ("numbers", (TableVectorizer(), LinearRegression()), table.drop(columns="km"), km),
@@ -69,13 +103,37 @@ def page(shared_page):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["linear", "trees", "numbers", "bare"])
-def test_the_page_fits_narrow_and_wide_screens(page, reports, name):
-    for width in (400, 800, 1_600):
+def test_reports_fit_narrow_and_wide_screens(page, reports):
+    faults = {}
+    for path, width in itertools.product(reports.iterdir(), WIDTHS):
         page.set_viewport_size({"width": width, "height": 900})
-        page.goto((reports / f"{name}.html").as_uri())
-        page.evaluate("document.querySelectorAll('details').forEach((each) => each.open = true)")
-        assert page.evaluate(FAULTS) == []
+        page.goto(path.as_uri())
+        faults[path.stem, width] = page.evaluate(FAULTS)
+    assert len(faults) == 21
+    assert {case: nodes for case, nodes in faults.items() if nodes} == {}
+
+
+@pytest.mark.slow
+def test_profiles_fit_narrow_and_wide_screens(page, awkward):
+    X, _ = awkward
+    for target, width in itertools.product((None, "band", "seen", LONG), WIDTHS):
+        page.set_viewport_size({"width": width, "height": 900})
+        page.set_content(dml.profile(X, target=target)._repr_html_())
+        assert page.evaluate(FAULTS) == [], (target, width)
+        assert page.locator("strong", has_text="dest_altitude").bounding_box()["height"] < 20
+        assert page.locator("b").count() == 0
+        assert "$25k-$50k" in page.inner_text("table")
+
+
+@pytest.mark.slow
+def test_charts_tell_names_years_and_hours_apart(page, reports):
+    page.goto((reports / "odd-numbers.html").as_uri())
+    shap = page.locator("section", has_text="SHAP values").inner_text()
+    assert all(name in shap for name in INCOMES)
+    assert "1950" in page.get_by_role("img", name="by built").text_content().split()
+    over_time = page.locator("section", has_text="Over time").inner_text()
+    assert {"09:00", "12:00", "2024-03-05"} <= set(over_time.split())
+    assert LONG in page.inner_text("main")
 
 
 @pytest.mark.slow
