@@ -17,6 +17,7 @@ from dask_dml._cli.gateway import connect_to_gateway
 from dask_dml._cli.terminal import escape_output
 from dask_dml._escapes import escape_cell
 from dask_dml._faults.scope import Scope
+from dask_dml._html.formats import format_count
 from dask_dml._numerics.blas import blas_environment
 from dask_dml._storage.remote_access import explain_access_errors
 from dask_dml._storage.zarr.overwrite import check_output_file
@@ -151,7 +152,9 @@ def open_cluster(scheduler: str | None, n_workers: int | None, **options: Any) -
     """Connect to a scheduler, or start a `LocalCluster` with the given ``options``."""
     with ExitStack() as opened:
         if scheduler is None:
-            print_status(f"starting {n_workers} workers")
+            print_status(
+                f"starting {format_count(n_workers, 'worker') if n_workers else 'workers'}"
+            )
             options |= {"dashboard_address": ":0", "env": blas_environment()}
             cluster: Any = opened.enter_context(LocalCluster(n_workers=n_workers, **options))
         else:

@@ -13,6 +13,7 @@ from dask_dml import open_dataset
 from dask_dml._cli.common import (
     get_option,
 )
+from dask_dml._html.formats import format_count
 from dask_dml._partitions.collections.compute import compute
 from dask_dml._partitions.values.filters import RowFilter, parse_filters
 from dask_dml._storage.parties.federated_dataset import OwnedDataset
@@ -112,7 +113,7 @@ def _drop_rows_without_target(frame: Any, target: str) -> Any:
     (n_missing,) = compute((~has_target).sum())
     if not n_missing:
         return frame
-    click.echo(f"dropped {n_missing:,} rows with a missing target", err=True)
+    click.echo(f"dropped {format_count(n_missing, 'row')} with a missing target", err=True)
     return frame[has_target]
 
 

@@ -21,6 +21,7 @@ from dask_dml._engine.phases import Phase, TargetResult
 from dask_dml._engine.query import Block, Query, Step
 from dask_dml._engine.sums import Summable
 from dask_dml._engine.working_set import select_used_columns
+from dask_dml._html.formats import format_count
 from dask_dml._numerics.matrix.categorical import CategoricalBlock, expand_codes
 from dask_dml._numerics.matrix.keyed import Keys, drop_empty_columns, merge_keys
 from dask_dml._numerics.matrix.operations import BlockMatrix, check_structure, longest_row
@@ -636,8 +637,9 @@ def _with_classes(
         missing = [row for row, label in enumerate(y.tolist()) if label is None]
         if missing:
             raise DataError(
-                f"Input y has {len(missing)} missing labels in block {block}, the first at row "
-                f"{missing[0]} of the block: drop those rows, as with table.dropna(subset=[...])"
+                f"Input y has {format_count(len(missing), 'missing label')} in block {block}, "
+                f"the first at row {missing[0]} of the block: drop those rows, as with "
+                "table.dropna(subset=[...])"
             ) from None
         kinds = sorted({type(label).__name__ for label in y.tolist()})
         raise DataError(

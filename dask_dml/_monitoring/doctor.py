@@ -24,6 +24,7 @@ from dask_dml._faults.monitor_client import MonitorClient
 from dask_dml._faults.policy import FaultPolicy, Restriction
 from dask_dml._faults.python_versions import check_cluster_python
 from dask_dml._faults.scope import Scope
+from dask_dml._html.formats import format_count
 from dask_dml._numerics.matrix.operations import matrix_nbytes
 from dask_dml._storage.parties.federated_dataset import require_features
 from dask_dml._storage.zarr.dataset import Dataset, open_single_dataset
@@ -207,7 +208,7 @@ def _check_ports(client: Client) -> CheckResult:
             return f"the scheduler cannot connect to {worker}: {unreachable}", remedy
         if unreachable:
             return f"{worker} cannot connect to {unreachable}", remedy
-    return f"{len(addresses)} workers can reach each other", ""
+    return f"{format_count(len(addresses), 'worker')} can reach each other", ""
 
 
 def _check_link(client: Client) -> CheckResult:
@@ -261,7 +262,8 @@ def _check_memory(client: Client) -> CheckResult:
                 f"{worker} has used more than half of its memory limit",
                 "release data with `del` or client.restart()",
             )
-    return f"{format_bytes(summed_limits.total())} on {len(machine_bytes_by_worker)} workers", ""
+    workers = format_count(len(machine_bytes_by_worker), "worker")
+    return f"{format_bytes(summed_limits.total())} on {workers}", ""
 
 
 def _check_threads(client: Client) -> CheckResult:

@@ -1,52 +1,12 @@
-"""Display results as text, tables or JSON."""
+"""Display results as JSON."""
 
 from __future__ import annotations
 
-import html
 import math
-from collections.abc import Hashable, Sequence
 from typing import Any
 
 import numpy as np
 import pandas as pd
-
-from dask_dml._escapes import escape_cell, escape_controls
-
-_format_number = "{:.4g}".format
-
-
-class Printed:
-    """Base class for results that are displayed as a sequence of paragraphs and tables."""
-
-    # Maximum number of table rows to display; None displays all of them.
-    _max_rows: int | None = 30
-
-    def _parts(self) -> Sequence[str | pd.DataFrame]:
-        """Return the paragraphs and tables in display order."""
-        raise NotImplementedError
-
-    def __repr__(self) -> str:
-        texts = (part if isinstance(part, str) else self._as_text(part) for part in self._parts())
-        return escape_controls("\n\n".join(texts))
-
-    def _as_text(self, table: pd.DataFrame) -> str:
-        # Names are escaped before pandas aligns them.
-        shown = table[: self._max_rows].rename(index=_escape_name, columns=_escape_name)
-        text = shown.to_string(float_format=_format_number)
-        n_hidden = len(table[self._max_rows :]) if self._max_rows else 0
-        return f"{text}\n... and {n_hidden:,} more rows" if n_hidden else text
-
-    def _repr_html_(self) -> str:
-        return "".join(self._as_html(part) for part in self._parts())
-
-    def _as_html(self, part: str | pd.DataFrame) -> str:
-        if isinstance(part, str):
-            return f'<p style="white-space: pre-wrap">{html.escape(part)}</p>'
-        return part[: self._max_rows].to_html(float_format=_format_number)
-
-
-def _escape_name(name: Hashable) -> Hashable:
-    return escape_cell(name) if isinstance(name, str) else name
 
 
 def plain_json(value: object) -> Any:

@@ -20,6 +20,7 @@ from dask_dml._distributed.locality import read_small_bytes
 from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery, TargetSummaryPhase
 from dask_dml._engine.miscalculation import check_sampled_rows, is_malformed
 from dask_dml._engine.query import Block, Query
+from dask_dml._html.formats import format_count
 from dask_dml._numerics.matrix.operations import (
     BlockMatrix,
     Csr,
@@ -427,7 +428,9 @@ class Binner:
     def __call__(self, X: BlockMatrix, n_threads: int = 1) -> Any:
         """Return the bin of each value of X, as a matrix of bytes, which may be sparse if X is."""
         if X.shape[1] != self.n_features:
-            raise DataError(f"a block of X has {X.shape[1]} columns, not {self.n_features}")
+            raise DataError(
+                f"a block of X has {format_count(X.shape[1], 'column')}, not {self.n_features}"
+            )
         X = check_sparse(X)
         if self.keeps_sparse(X):
             return self._bin_sparse(X)

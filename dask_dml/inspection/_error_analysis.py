@@ -11,7 +11,7 @@ import pandas as pd
 from numpy.typing import NDArray
 
 from dask_dml._engine.sums import Collected
-from dask_dml._html.formats import format_number
+from dask_dml._html.formats import format_number, format_percent
 from dask_dml._partitions.values.parse_warnings import MIN_NAMED_ROWS
 from dask_dml._utils.arrays import locate_largest
 from dask_dml._utils.typing import Array
@@ -323,7 +323,7 @@ def _summarize(metrics: list[_MetricRow], baseline: str, n_rows: int, outputs: O
     name, _, model_value, baseline_value = metrics[0]
 
     def show(value: float) -> str:
-        return f"{100 * value:.1f} %" if name == "accuracy" else format_number(value)
+        return format_percent(value) if name == "accuracy" else format_number(value)
 
     summary = (
         f"Its {name} is {show(model_value)} on a test set of {n_rows:,} rows, "

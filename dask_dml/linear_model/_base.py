@@ -16,6 +16,7 @@ from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.solver import BIASED, CONVERGED, NO_OPTIMUM, STALLED, VANISHED
 from dask_dml._engine.working_set import RenumberColumns
+from dask_dml._html.formats import format_count
 from dask_dml._inputs.encoded_features import list_hidden_target_means
 from dask_dml._inputs.rows import open_rows
 from dask_dml._numerics.matrix.keyed import pack_keys, spread
@@ -245,8 +246,8 @@ class LinearEstimator(RunParameters, FittedLinearModel):
             advice = self._choose_advice(state.reason, rounding_advice, better_solver)
             message = (
                 f"{self.solver_} failed to converge: {name} stopped before a relative gap of "
-                f"{self.tol:g} ({state.reason}, {state.n_iter} iterations, gap {state.gap:.1e}). "
-                f"{advice}"
+                f"{self.tol:g} ({state.reason}, {format_count(state.n_iter, 'iteration')}, "
+                f"gap {state.gap:.1e}). {advice}"
             )
         elif self._has_gap_bound() and np.isfinite(state.value) and not is_certified:
             gap_text = "its relative gap is unknown"

@@ -14,7 +14,7 @@ from sklearn.calibration import calibration_curve
 from sklearn.metrics import confusion_matrix, roc_auc_score, roc_curve
 
 from dask_dml._compat.stdlib import ordering_catchers
-from dask_dml._html.formats import format_count
+from dask_dml._html.formats import format_count, format_percent, shorten_names
 from dask_dml._partitions.collections.conversion import compute_known_columns
 from dask_dml._utils.pipelines import iter_steps
 from dask_dml.metrics._labels import Label, get_positive_index, infer_pos_label, name_class
@@ -301,10 +301,11 @@ def plot_confusion(y_true: Any, y_pred: Any, ax: Axes | None = None) -> Axes:
     ax.imshow(fractions, cmap="Blues", vmin=0.0, vmax=1.0)
     for (i, j), fraction in np.ndenumerate(fractions):
         color = "white" if fraction > 0.5 else "black"
-        text = f"{counts[i, j]:,}\n{fraction:.0%}" if counts[i, j] else ""
+        text = f"{counts[i, j]:,}\n{format_percent(fraction, 2)}" if counts[i, j] else ""
         ax.text(j, i, text, ha="center", va="center", color=color)
-    ax.set_xticks(range(len(classes)), labels=map(str, classes))
-    ax.set_yticks(range(len(classes)), labels=map(str, classes))
+    names = shorten_names(classes, 24)
+    ax.set_xticks(range(len(classes)), labels=names, parse_math=False)
+    ax.set_yticks(range(len(classes)), labels=names, parse_math=False)
     ax.set(title="Confusion matrix", xlabel="predicted label", ylabel="true label")
     return ax
 
@@ -347,7 +348,8 @@ def plot_comparison(
     style: dict[str, Any] = {"fmt": "o", "markersize": 7, "capsize": 4, "color": LINE}
     ax.errorbar(comparison[metric], positions, xerr=comparison.get(f"{metric}_se"), **style)
     fits = comparison["fit_s"].items()
-    ax.set_yticks(positions, labels=[f"{name}\nfit in {seconds:.2g} s" for name, seconds in fits])
+    labels = [f"{name}\nfit in {seconds:.2g} s" for name, seconds in fits]
+    ax.set_yticks(positions, labels=labels, parse_math=False)
     ax.set_ylim(-0.6, len(comparison) - 0.4)
     without_class = metric.partition("_")[0]
     direction = "higher" if {metric, without_class} & _HIGHER_IS_BETTER else "lower"
@@ -372,6 +374,7 @@ def _plot_unit_square(ax: Axes | None, diagonal: str, **labels: str) -> Axes:
     ax = _axes(ax)
     ax.plot([0, 1], [0, 1], color=MUTED, linewidth=1, linestyle=":", label=diagonal)
     ax.set(xlim=(-0.01, 1.01), ylim=(-0.01, 1.01), aspect="equal", **labels)
+    ax.title.set_parse_math(False)  # It may name a class such as "$25k-$50k".
     _tidy(ax)
     return ax
 

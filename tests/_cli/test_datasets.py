@@ -131,9 +131,9 @@ class TestRepartition:
     def test_on_workers(self, stores, data, tmp_path):
         options = ["--layout", "vertical", "--workers", "1", "--overwrite"]
         result = call("repartition", stores / "two.zarr", tmp_path / "v.zarr", *options)
-        assert "starting 1 workers" in result.stderr
+        assert "starting 1 worker" in result.stderr
         assert "copying" not in result.stdout
-        assert "on each of 1 workers" in result.stdout
+        assert "on each of 1 worker" in result.stdout
         assert "1, 4" in result.stdout
         np.testing.assert_array_equal(dml.open_dataset(tmp_path / "v.zarr").X.compute(), data[0])
 
@@ -207,7 +207,7 @@ class TestProfile:
     def test_text(self, profiled):
         result = call("profile", profiled / "old.zarr")
         assert result.stdout == f"{dml.profile(profiled / 'old.zarr')!r}\n"
-        assert "block 0: 100.0% of c is missing, versus 0.0% in the rest" in result.stdout
+        assert "block 0: 100\xa0% of c is missing, versus 0\xa0% in the rest" in result.stdout
         assert result.stderr == f"reading {profiled / 'old.zarr'}\n"
 
     def test_json_has_everything(self, profiled):

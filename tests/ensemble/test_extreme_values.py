@@ -74,7 +74,7 @@ def test_a_block_with_other_columns_than_it_said_is_refused():
     model = HistGradientBoostingRegressor(max_iter=3).fit(X, Y)
     lazy = da.from_array(X, chunks=(1_000, 3))
     wrong = lazy.map_blocks(lambda block: block[:, :1], chunks=lazy.chunks, meta=X[:0])
-    with pytest.raises(DataError, match="a block of X has 1 columns, not 3"):
+    with pytest.raises(DataError, match="a block of X has 1 column, not 3"):
         model.predict(wrong).compute()
 
 

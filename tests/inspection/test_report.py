@@ -93,7 +93,7 @@ def test_the_model_is_compared_with_a_baseline(model, table, page):
     assert metrics["log loss"][0] == pytest.approx(known["log_loss"])
     assert metrics["log loss"][1] == pytest.approx(log_loss(table["late"], np.full(N, share)))
     assert page.stat().st_size < 100_000
-    sentence = f"accuracy is {100 * known['accuracy']:.1f} % on a test set of 3,000 rows"
+    sentence = f"accuracy is {100 * known['accuracy']:.3g}\xa0% on a test set of 3,000 rows"
     assert sentence in results["summary"]
 
 

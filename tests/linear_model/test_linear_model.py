@@ -221,7 +221,7 @@ def test_a_warm_start_takes_fewer_rounds_and_leads_to_the_same():
 @pytest.mark.parametrize("solver", ["newton", "lbfgs", "gd"])
 def test_stopping_at_max_iter_is_a_warning(solver):
     X, y, _ = classification("badly scaled")
-    with pytest.warns(ConvergenceWarning, match=r"max_iter, 1 iterations.*raise max_iter"):
+    with pytest.warns(ConvergenceWarning, match=r"max_iter, 1 iteration,.*raise max_iter"):
         model = LogisticRegression(solver=solver, max_iter=1, tol=1e-12, runtime=LOCAL).fit(X, y)
     assert model.n_iter_ == 1
     assert model.coef_.shape == (1, 5)

@@ -227,7 +227,8 @@ def test_metrics_use_the_labels_that_the_model_predicts(tmp_path):
     model = FixedThresholdClassifier(GaussianNB(), threshold=0.1).fit(X, y)
     assert metrics.evaluate(model, X, y)["accuracy"] == pytest.approx(model.score(X, y))
     dml.write_report(model, tmp_path / "report.html", X, y)
-    assert f"accuracy is {100 * model.score(X, y):.1f} %" in (tmp_path / "report.html").read_text()
+    page = (tmp_path / "report.html").read_text(encoding="utf-8")
+    assert f"accuracy is {100 * model.score(X, y):.3g}\xa0%" in page
 
 
 def test_models_without_predictions_to_measure_are_refused():

@@ -112,7 +112,7 @@ def test_calibrated_probabilities_are_on_the_diagonal(ax):
 
 def test_the_confusion_matrix_has_rows_of_each_class(ax):
     plot_confusion(["a", "a", "a", "b"], ["a", "a", "b", "b"], ax)
-    assert texts(ax) == ["2\n67%", "1\n33%", "", "1\n100%"]
+    assert texts(ax) == ["2\n67\xa0%", "1\n33\xa0%", "", "1\n100\xa0%"]
 
 
 def test_a_figure_is_made_where_none_is_given():

@@ -19,6 +19,8 @@ import dask.array as da
 import numpy as np
 from dask.utils import format_bytes
 
+from dask_dml._html.formats import format_count
+from dask_dml._html.rendering import wrap_for_notebook
 from dask_dml._partitions.collections.compute import THIS_PROCESS, Worker, is_cluster
 from dask_dml._utils.resources import memory_bytes
 from dask_dml.errors import DataError, IncompatibleError
@@ -334,7 +336,8 @@ class Overview:
         """Return the sizes as human-readable text, keyed by label."""
         least, most = map(format_bytes, self.worker_bytes)
         per_worker = most if least == most else f"{least} to {most}"
-        where = f"on each of {self.workers} workers" if self.workers else f"in {THIS_PROCESS}"
+        workers = format_count(self.workers, "worker")
+        where = f"on each of {workers}" if self.workers else f"in {THIS_PROCESS}"
         return {
             "bytes": format_bytes(self.total_bytes),
             "bytes a block": f"{format_bytes(self.block_bytes)} at most",
@@ -423,7 +426,8 @@ def _advise_on_block_count(
             return None
         rows_per_block = ceil_divide(grid.n_rows * len(grid.column_chunks), n_threads)
         return (
-            f"{len(sizes)} blocks for {n_threads} threads, some of which have nothing to do: "
+            f"{format_count(len(sizes), 'block')} for {n_threads} threads, "
+            "some of which have nothing to do: "
             f"repartition with chunks=({rows_per_block}, {max(grid.column_chunks)})"
         )
     ratio = _imbalance(balanced_loads(sizes, len(workers)))
@@ -462,7 +466,7 @@ def as_html(facts: Mapping[str, str], X: da.Array, below: str = "") -> str:
         for name, fact in facts.items()
     )
     diagram = X.to_svg(size=240) if X.size else ""  # Dask cannot draw an empty array.
-    return (
+    return wrap_for_notebook(
         '<div style="display: flex; flex-wrap: wrap; gap: 1em; align-items: flex-start">'
         f"<div><table>{rows}</table>{below}</div>{diagram}</div>"
     )

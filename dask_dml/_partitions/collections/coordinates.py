@@ -15,6 +15,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import ArrayLike
 
+from dask_dml._html.formats import format_count
 from dask_dml._partitions.collections.compute import compute
 from dask_dml.errors import DataError
 
@@ -131,7 +132,7 @@ def compare_labels(
     if given is None or expected is None or list(given) == list(expected):
         return
     if len(given) != len(expected):
-        difference = f"it has {len(given)} features instead of {len(expected)}"
+        difference = f"it has {format_count(len(given), 'feature')} instead of {len(expected)}"
     else:
         column = next(j for j, label in enumerate(given) if label != expected[j])
         difference = f"column {column} is {given[column]!r} instead of {expected[column]!r}"

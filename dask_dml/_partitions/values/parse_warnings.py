@@ -18,6 +18,7 @@ from distributed import Client, get_worker
 from dask_dml._compat.distributed import warn_clients
 from dask_dml._escapes import escape_controls
 from dask_dml._faults.client import current_client, is_in_task
+from dask_dml._html.formats import format_count
 from dask_dml._utils.call_site import MAX_WARNING_CHARS, get_call_site, given_warnings
 from dask_dml._utils.objects import shorten_reprs, shorten_text, without_keys
 from dask_dml.errors import DataWarning
@@ -52,7 +53,7 @@ def describe_columns(problems: Mapping[str, str], title: str) -> str:
     lines = [f"column {name!r}: {problem}" for name, problem in problems.items()]
     n_unlisted = len(lines) - _MAX_LISTED_COLUMNS
     if n_unlisted > 0:
-        lines[_MAX_LISTED_COLUMNS:] = [f"and {n_unlisted:,} more columns"]
+        lines[_MAX_LISTED_COLUMNS:] = [f"and {format_count(n_unlisted, 'more column')}"]
     return "\n".join([title, *lines])
 
 
@@ -83,7 +84,7 @@ def describe_unparsed(n_unread: int, n_rows: int, n_values: int, example: str) -
     if n_values == 1:
         problem = f"{example or 'a value'} cannot be read or has two meanings"
     else:
-        values = f"{n_values} values" if n_values else "values"
+        values = format_count(n_values, "value") if n_values else "values"
         such_as = f" such as {example}" if example else ""
         problem = f"{values}{such_as} cannot be read or have two meanings"
     verb = "counts" if n_unread == 1 else "count"

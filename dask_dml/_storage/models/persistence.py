@@ -23,6 +23,7 @@ from sklearn.base import BaseEstimator
 from sklearn.pipeline import Pipeline
 from sklearn.utils.validation import check_is_fitted
 
+from dask_dml._html.diagram import DiagramMixin
 from dask_dml._numerics.environment import describe_environment
 from dask_dml._partitions.collections.raw_columns import RawColumns
 from dask_dml._storage.models import saved_wrappers
@@ -603,7 +604,7 @@ def _get_custom_class(name: str) -> type[BaseEstimator]:
 # -- estimators ---------------------------------------------------------------------------------
 
 
-class SavedWhole:
+class SavedWhole(DiagramMixin):
     """Mixin for transformers, which are saved with all of their attributes."""
 
     _coordinates: list[str] | None = None  # see `remember_coordinates`
@@ -618,7 +619,7 @@ class SavedWhole:
         vars(self).update(state)
 
 
-class Storable(BaseEstimator):
+class Storable(DiagramMixin, BaseEstimator):
     """Base class for estimators that can be saved to a Zarr store.
 
     A subclass lists its fitted array attributes in ``_fitted``, and its fitted scalar attributes,

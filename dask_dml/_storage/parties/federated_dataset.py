@@ -19,6 +19,7 @@ from scipy.sparse import issparse
 from dask_dml._compat.dask_arrays import recast
 from dask_dml._escapes import escape_cell
 from dask_dml._faults.client import has_cluster
+from dask_dml._html.formats import format_count
 from dask_dml._numerics.matrix.categorical import coded_row_nbytes
 from dask_dml._numerics.matrix.operations import as_dense, stack_columns
 from dask_dml._partitions.blocks.parties.access import MIN_GROUP_ROWS, amounts_error, are_amounts
@@ -510,7 +511,7 @@ class OwnedDataset(JoinedDataset):
         down, across = self.grid.shape
         target = f"{self.target_party.dataset.described_target} of {self.target_party.name!r}"
         return {
-            "shape": f"{self.n_rows:,} rows x {widths} columns",
+            "shape": f"{format_count(self.n_rows, 'row')} x {widths} columns",
             "blocks": f"{self.layout} {down} x {across} blocks",
             "target": "none" if self.y is None else target,
         }
@@ -675,8 +676,8 @@ class JoinedRows(JoinedDataset):
     def __repr__(self) -> str:
         rows = " + ".join(f"{len(span):,} of {name!r}" for name, span in self.party_rows.items())
         return escape_cell(
-            f"<JoinedRows: {rows} rows x {self.n_columns:,} columns, "
-            f"{len(self.grid.row_chunks)} blocks, target {self.target or 'y'}>"
+            f"<JoinedRows: {rows} rows x {format_count(self.n_columns, 'column')}, "
+            f"{format_count(len(self.grid.row_chunks), 'block')}, target {self.target or 'y'}>"
         )
 
     def __dask_tokenize__(self) -> tuple[Any, ...]:

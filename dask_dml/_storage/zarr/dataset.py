@@ -19,6 +19,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dask_dml._escapes import escape_cell
+from dask_dml._html.formats import format_count, format_shape
 from dask_dml._partitions.blocks.parties.access import (
     are_amounts,
     require_access,
@@ -304,7 +305,7 @@ class Dataset(BaseDataset):
         names = self.unencoded_columns
         unencoded = f", dates or text in {shorten_list(names)}" if names else ""
         return escape_cell(
-            f"<Dataset {self.url}: {self.n_rows:,} rows x {self.n_columns:,} columns "
+            f"<Dataset {self.url}: {format_shape(self.n_rows, self.n_columns)} "
             f"{self._features.dtype}, {self.layout} {down} x {across} blocks, "
             f"target {self.described_target}{unencoded}>"
         )
@@ -327,7 +328,7 @@ class Dataset(BaseDataset):
         overview = self.overview()
         facts = {
             "store": self.url,
-            "shape": f"{self.n_rows:,} rows x {self.n_columns:,} columns {self._features.dtype}",
+            "shape": f"{format_shape(self.n_rows, self.n_columns)} {self._features.dtype}",
             "blocks": f"{self.layout}, {down} x {across}",
             "features": shorten_list(self.feature_names, 8),
             "dates and text": shorten_list(self.unencoded_columns, 8) or "none",
@@ -342,7 +343,7 @@ class Dataset(BaseDataset):
         """The target's name and number of classes, for display."""
         if "y" not in self._rows.vector_dtypes:
             return "none"
-        n_classes = "" if self.classes is None else f" ({len(self.classes)} classes)"
+        n_classes = "" if self.classes is None else f" ({format_count(len(self.classes), 'class')})"
         return f"{self.target or 'y'}{n_classes}"
 
     @property

@@ -23,6 +23,7 @@ from numpy.typing import NDArray
 
 from dask_dml._compat.tqdm import Bar
 from dask_dml._faults.scope import using_cluster
+from dask_dml._html.formats import format_count
 from dask_dml._numerics.matrix.operations import stack_rows
 from dask_dml._partitions.collections.chunking import (
     BlockGrid,
@@ -201,7 +202,7 @@ def plan_budget(
     task_bytes = chunk_bytes + compression_bytes  # The smallest window is one chunk.
     needed_bytes = task_bytes if is_local else task_bytes * n_threads
     if memory_bytes < needed_bytes:
-        where = "" if is_local else f" on each of {n_threads} threads of a worker"
+        where = "" if is_local else f" on each of {format_count(n_threads, 'thread')} of a worker"
         raise DataError(
             f"memory_bytes is {memory_bytes:,}, and copying chunks of {chunk_bytes:,} bytes takes "
             f"{task_bytes:,}{where}: allow {needed_bytes:,}, or use smaller chunks"

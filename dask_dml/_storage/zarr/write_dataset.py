@@ -19,6 +19,7 @@ from scipy.sparse import issparse
 
 from dask_dml._faults.client import cluster_client
 from dask_dml._faults.scope import using_cluster
+from dask_dml._html.formats import format_count
 from dask_dml._numerics.matrix.categorical import coded_row_nbytes
 from dask_dml._numerics.matrix.operations import (
     BlockMatrix,
@@ -285,7 +286,8 @@ def _match_columns(rows: InputRows, earlier: Dataset) -> InputRows:
     is_unnamed = rows.names == default_names(n_columns)
     if is_unnamed and n_columns != earlier.n_columns:
         raise DataError(
-            f"X has {n_columns:,} columns, and {earlier.url} has {earlier.n_columns:,}: append "
+            f"X has {format_count(n_columns, 'column')}, and {earlier.url} has "
+            f"{earlier.n_columns:,}: append "
             "rows with the same columns"
         )
     if not is_unnamed and rows.names != earlier.feature_names:
@@ -422,7 +424,8 @@ def _as_vector(column: da.Array, name: str, n_rows: int) -> da.Array:
     if column.ndim != 1:
         raise DataError(f"{name} must have 1 dimension, found shape {column.shape}")
     if len(column) != n_rows:
-        raise DataError(f"{name} has {len(column)} values and X has {n_rows} rows")
+        values = format_count(len(column), "value")
+        raise DataError(f"{name} has {values} and X has {format_count(n_rows, 'row')}")
     return column
 
 
@@ -500,7 +503,10 @@ def _choose_names(given: Sequence[str] | None, X: object, n_columns: int) -> Seq
         return default_names(n_columns)
     names = list(given)
     if len(names) != n_columns:
-        raise DataError(f"feature_names has {len(names)} names and X has {n_columns} columns")
+        raise DataError(
+            f"feature_names has {format_count(len(names), 'name')} and X has "
+            f"{format_count(n_columns, 'column')}"
+        )
     invalid = [name for name in names if not isinstance(name, str)]
     if invalid:
         raise DataError(f"feature_names must be strings, found {invalid[0]!r}")
@@ -589,8 +595,8 @@ def _distinct_labels(block: ArrayLike, index: int) -> NDArray[Any]:
     missing = np.flatnonzero(pd.isna(values))
     if missing.size:
         raise DataError(
-            f"y has {missing.size} missing values in block {index}, the first in its row "
-            f"{missing[0]}: drop those rows"
+            f"y has {format_count(missing.size, 'missing value')} in block {index}, the first in "
+            f"its row {missing[0]}: drop those rows"
         )
     return pd.unique(values)[: MAX_LABELS + 1]
 

@@ -16,6 +16,7 @@ import pyarrow as pa
 from numpy.typing import NDArray
 from pyarrow import compute
 
+from dask_dml._html.formats import format_count
 from dask_dml._numerics.matrix.statistics import ColumnStatistics
 from dask_dml._partitions.values import dates, parse_text
 from dask_dml._partitions.values.dates import DAY_OF_MONTH, DAYS, STEADY_TREND, TrainingPeriod
@@ -973,7 +974,7 @@ def _choose_one_hot(
     name: str, column: ColumnSummary, n_known: int, frequent: Mapping[str, int]
 ) -> EncoderChoice:
     """One-hot encode a column. ``frequent`` maps the categories to keep to their row counts."""
-    reason = f"{len(frequent):,} categories"
+    reason = format_count(len(frequent), "category")
     if n_other := n_known - sum(frequent.values()):
         n_rare = column.categories.n_distinct - len(frequent)
         reason += f"; 'other' has {n_rare:,} more, in {n_other:,} of the rows"

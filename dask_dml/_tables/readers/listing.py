@@ -26,6 +26,7 @@ import pyarrow.fs
 from dask.utils import natural_sort_key
 from fsspec.utils import glob_translate
 
+from dask_dml._html.formats import format_count
 from dask_dml._partitions.collections.file_parts import File, is_object_store, map_files
 from dask_dml._partitions.values.filters import ALL_ROWS, RowFilter
 from dask_dml._partitions.values.parse_warnings import warn_of_data
@@ -146,7 +147,8 @@ def plain_suffix(path: str) -> str:
 
 def describe_files(files: Sequence[File]) -> str:
     """Describe a list of files briefly, for use in a message."""
-    return files[0].url if len(files) == 1 else f"{files[0].url} and {len(files) - 1} more files"
+    others = format_count(len(files) - 1, "more file")
+    return files[0].url if len(files) == 1 else f"{files[0].url} and {others}"
 
 
 def is_glob(path: str) -> bool:

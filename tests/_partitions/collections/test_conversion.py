@@ -175,8 +175,8 @@ def test_boolean_targets_stay_boolean(kind, lazy):
         (np.array([b"ebb", b"flow"] * 2), "y holds bytes"),
         (np.array([b"ebb", b"flow"] * 2, dtype=object), "y holds bytes"),
         (np.array(["2024-01-01", "2024-01-02"] * 2, "M8[D]"), "y holds datetime64"),
-        (np.array(["a", None, "b", "a"], dtype=object), "1 missing labels in block 0.* row 1"),
-        (np.ma.masked_equal(["a", "", "b", "a"], ""), "1 missing labels in block 0.* row 1"),
+        (np.array(["a", None, "b", "a"], dtype=object), "1 missing label in block 0.* row 1"),
+        (np.ma.masked_equal(["a", "", "b", "a"], ""), "1 missing label in block 0.* row 1"),
     ],
 )
 def test_targets_that_no_model_predicts_are_refused(y, message, lazy):

@@ -407,7 +407,7 @@ def test_a_profile_describes_the_pooled_table_and_names_the_parties(clinics, tmp
     profile = dml.profile(clinics(target))
     expected = dml.profile(ingest_patients(PATIENTS, tmp_path / "pooled", target))
     pd.testing.assert_frame_equal(profile.columns, expected.columns, rtol=1e-3)
-    assert "party west: 100.0% of dose is missing" in str(profile)
+    assert "party west: 100\xa0% of dose is missing" in str(profile)
 
 
 def test_a_dataset_warns_once_that_bins_can_show_values(tmp_path):

@@ -456,7 +456,7 @@ def test_the_sample_has_the_same_share_of_each_append():
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"X": X[:, :1]}, "X has 1 columns, and .* has 2"),
+        ({"X": X[:, :1]}, "X has 1 column, and .* has 2"),
         ({"X": pd.DataFrame(X, columns=["a", "c"])}, "lack 'b' and have 'c' besides"),
         ({"X": scipy.sparse.csr_array(X)}, "X of the new rows is sparse, but .* dense"),
         ({"X": X.reshape(12, 1, 2)}, r"shape of a sample of the new rows is \(1, 2\)"),

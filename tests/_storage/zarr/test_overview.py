@@ -84,7 +84,7 @@ CASES = [
     (rows(*[100_000] * 5), fleet(2), ""),
     (rows(*[150_000] * 4), FOUR_THREADS, ""),
     (rows(*[150_000] * 3), FOUR_THREADS, r"3 blocks for 4 threads.* chunks=\(112500, 10\)"),
-    (rows(400_000), FOUR_THREADS, "1 blocks for 4 threads"),
+    (rows(400_000), FOUR_THREADS, "1 block for 4 threads"),
     (rows(399_999), FOUR_THREADS, ""),
     # Sixteen threads have 64 MB, in twelve blocks.
     (BlockGrid.regular(800_000, 10, 66_667, 10), fleet(4, 4), "12 blocks for 16 threads"),

@@ -331,7 +331,7 @@ def test_workers_copy_the_blocks(tmp_path, client):
     first = write(tmp_path / "a.zarr", "vertical", (-1, 4))
     second = first.repartition(tmp_path / "b.zarr", "horizontal", (50, -1))
     same(second, first)
-    with pytest.raises(DataError, match="on each of 1 threads of a worker"):
+    with pytest.raises(DataError, match="on each of 1 thread of a worker"):
         first.repartition(tmp_path / "c.zarr", "horizontal", memory_bytes=1_000)
 
 
