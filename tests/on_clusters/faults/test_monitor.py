@@ -202,6 +202,7 @@ def test_dask_repeats_a_task_that_kills_its_worker_only_on_the_first_attempt(chi
 
 @pytest.mark.exhaustive
 def test_a_worker_that_holds_the_gil_is_suspected_and_not_evicted(chief, until, caplog):
+    caplog.set_level("WARNING")  # The cluster has silenced the handler.
     victim, _ = workers_of(chief)
     pid = pid_of(chief, victim)
     with MonitorClient(chief, HASTY, "hasty") as monitor:
