@@ -153,7 +153,7 @@ class Commands(click.Group):
                 click.echo(f"Error: {reword(error)}", err=True)
                 ctx.exit(1)
             except Exception:  # noqa: BLE001 - Python would print it without escapes
-                traceback.print_exc()
+                click.echo(traceback.format_exc(), err=True, nl=False)
                 ctx.exit(1)
 
 

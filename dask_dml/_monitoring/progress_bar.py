@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, TextIO
 
 from dask_dml._engine.loop import Event, FitEnded, FitStarted, RoundEnded, RunSpec, StageStarted
 from dask_dml._escapes import escape_controls
+from dask_dml._html.formats import format_count
 from dask_dml._monitoring.history import format_steps_done
 from dask_dml._utils.config import DELAY_S, is_in_notebook
 from dask_dml._utils.threads import start_thread
@@ -100,7 +101,8 @@ class ProgressBar:
 
     def _start(self, bar: Bar, run: RunSpec) -> None:
         bar.bar_format = _ROUNDS_FORMAT
-        size = f", {run.n_rows:,} rows" if run.n_rows else ""  # A private fit does not tell it.
+        # A private fit does not tell its size.
+        size = f", {format_count(run.n_rows, 'row')}" if run.n_rows else ""
         bar.set_description_str(f"{run.solver}{size}", refresh=False)
         bar.set_postfix_str("", refresh=False)
         self._progress = _ProgressEstimator(run)
