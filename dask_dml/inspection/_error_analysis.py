@@ -15,7 +15,9 @@ from dask_dml._html.formats import format_number, format_percent
 from dask_dml._partitions.values.parse_warnings import MIN_NAMED_ROWS
 from dask_dml._utils.arrays import locate_largest
 from dask_dml._utils.typing import Array
-from dask_dml.inspection._group_errors import average_terms, compare_outputs, detect_biased_groups
+from dask_dml.inspection._error_checks import name_measure
+from dask_dml.inspection._group_errors import average_terms, compare_outputs
+from dask_dml.inspection._weak_spots import list_weak_spots
 from dask_dml.metrics._outputs import Outputs
 from dask_dml.metrics._plan import Plan, ScoredSamples, check_weight
 from dask_dml.metrics._ranking import Tables, compute_exact_quantiles, tabulate_columns
@@ -76,8 +78,9 @@ def analyze_predictions(
     """Compute the test set results that `report.html` displays, except for feature importance.
 
     ``blocks`` holds the `ScoredSamples` of each part of the test set. ``overview`` is a dict with
-    the counts of excluded rows ("missing", "unknown", "uncompared") and the tables of sums by
-    "groups" and "times". The result is None if no rows are left. All metrics and counts are exact.
+    the counts of excluded rows ("missing", "unknown", "uncompared"), the tables of sums by
+    "groups" and "times", and the rows that are "searched" for weak spots. The result is None if no
+    rows are left. All metrics are exact.
     """
     # `plan.apply(f, x, ...)` calls f now or in a Dask task, but gives None if x is None.
     totals = plan.apply(complete_totals, sum_metrics(plan, blocks, outputs), outputs)
@@ -357,6 +360,17 @@ def merge_bins(counts: Array, min_rows: int, n_groups: float = np.inf) -> list[i
     return starts
 
 
+def _compare_overall(overview: dict[str, Any], outputs: Outputs) -> dict[str, Any] | None:
+    """Return the predicted and the actual mean of all rows, whose shared bias is no weak spot."""
+    # Parties send no total, but the groups of any column add up to it.
+    by_column = (sums.sum() for sums in overview["groups"].values())
+    total = overview["total"] or next(by_column, None)
+    if total is None:
+        return None
+    predicted, actual = average_terms(pd.DataFrame([total]), outputs).iloc[0]
+    return {"measure": name_measure(outputs), "predicted": predicted, "actual": actual}
+
+
 def _average_by_period(by_hour: pd.DataFrame, outputs: Outputs) -> dict[str, Any]:
     """Return the mean prediction and mean target per hour, day or longer period.
 
@@ -547,7 +561,8 @@ def add_plots(
     plots: dict[str, Any] = {}
     # With class weights, all groups and periods would seem to be predicted wrongly.
     if "groups" in overview and not outputs.has_class_weights:
-        plots["groups"] = detect_biased_groups(overview["groups"], outputs)
+        plots["groups"] = list_weak_spots(overview["groups"], overview.get("searched"), outputs)
+        plots["groups"]["overall"] = _compare_overall(overview, outputs)
     if overview.get("times") and not outputs.has_class_weights:
         column, by_hour = next(iter(overview["times"].items()))
         plots["times"] = {"column": column, **_average_by_period(by_hour, outputs)}

@@ -37,12 +37,11 @@ from dask_dml._partitions.values.dates import name_zone
 from dask_dml._partitions.values.dtypes import (
     NUMBER,
     TIME,
-    category_name,
-    factorize,
     kind_of,
     plain_values,
     read_floats,
     read_times,
+    type_of,
 )
 from dask_dml._partitions.values.names import default_names
 from dask_dml._tables.encoding.category_codes import as_table
@@ -56,7 +55,9 @@ from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.inspection._error_analysis import analyze_predictions, has_one_target
 from dask_dml.inspection._group_errors import compute_terms
+from dask_dml.inspection._groupings import MAX_NUMERIC_VALUES, code_categories
 from dask_dml.inspection._named_values import get_unused_columns
+from dask_dml.inspection._weak_spots import SearchedRows
 from dask_dml.metrics._evaluate import (
     compute_scores,
     flatten_labels,
@@ -77,14 +78,14 @@ _MAX_STRATA = 20
 _SAMPLE_SEED = 0x5A3B1E07
 # The model is applied to in-memory data in slices of this many rows, one per thread at a time.
 _PART_ROWS = 250_000
-# The error analysis skips columns with too many distinct values, such as ids. The limit is
-# `_MAX_NUMERIC_VALUES` for numeric columns and `_MAX_CATEGORIES` for all others.
+# The error analysis skips columns with more categories than this, such as ids.
 _MAX_CATEGORIES = 1_000
-_MAX_NUMERIC_VALUES = 20
+# It searches a sample for weak spots, which is limited in its rows and in its values.
+_SEARCHED_ROWS = 100_000
+_SEARCHED_VALUES = 6_000_000
 # A matrix with more columns than this is too large to convert to a DataFrame, so the report omits
 # the feature importance and the error analysis by category.
 _MAX_COLUMNS = 2_000
-MISSING = "missing"
 
 
 class FittedSteps:
@@ -271,9 +272,17 @@ def unwrap_tables(summary: dict[str, Any]) -> dict[str, Any]:
     """
     overview = {name: summary[name] for name in ("missing", "unknown")}
     overview["uncompared"] = summary.get("uncompared", 0)
+    overview["total"] = summary.get("total")
     for name in summary.keys() & {"groups", "times"}:
         tables = {column: sums.table for column, sums in summary[name].items()}
         overview[name] = without_none(tables)
+    if (rows := summary.get("searched")) is not None:
+        # A column of ids may have had few of them in some parts.
+        is_grouped = (rows.table.dtypes == np.float64) | rows.table.columns.isin(overview["groups"])
+        scored = ScoredSamples(**{name: rows.y[name] for name in rows.y.dtype.names})
+        overview["searched"] = SearchedRows(
+            rows.table.loc[:, is_grouped], scored, rows.n_drawn_from
+        )
     return overview
 
 
@@ -376,9 +385,11 @@ def _test_part(
 
     terms = compute_terms(scored, steps.outputs)
     summary["uncompared"] = len(y) - int(terms["rows"].sum())
+    summary["total"] = {name: terms[name].sum() for name in ("weight", "predicted", "actual")}
     summary |= sum_by_columns(steps, table, terms)
     # A step may have been fitted on a table with the target, of which it uses other columns.
     summary["groups"].pop(target_name, None)
+    summary["searched"] = _draw_searched_rows(steps, table, scored, summary["groups"], number)
 
     features = table[steps.select_columns(table.columns)]
 
@@ -397,6 +408,42 @@ def _test_part(
                 np.flatnonzero(y == label), SHUFFLED_ROWS // len(classes)
             )
     return scored, summary
+
+
+def _draw_searched_rows(
+    steps: FittedSteps,
+    table: pd.DataFrame,
+    scored: ScoredSamples,
+    groups: dict[str, GroupSums],
+    number: int,
+) -> _RankedRows:
+    """Draw rows for the search for weak spots. Their ``y`` is a record of `ScoredSamples`.
+
+    Numbers become floats, and categories get any other type. Columns of ids are left out.
+    """
+    n_values = len(groups) + math.prod(scored.scores.shape[1:])
+    max_rows = min(_SEARCHED_ROWS, _SEARCHED_VALUES // n_values)
+    kept, ranks = _draw_sample_rows(len(table), number, max_rows)
+    columns: dict[str, Any] = {}
+    for name in table.columns:
+        if str(name) not in groups:
+            continue
+        column = table[name].iloc[kept].reset_index(drop=True)
+        numbers = None if type_of(column) == "bool" else steps.read_numbers(column)
+        if numbers is not None:
+            columns[str(name)] = numbers
+        elif groups[str(name)].table is not None:
+            codes, names = code_categories(column)
+            columns[str(name)] = pd.Series(np.array(names, object)[codes], dtype=object)
+    record = _to_record(without_none(scored.take(kept)._asdict()))
+    drawn = pd.DataFrame(columns, index=range(len(kept)))
+    return _RankedRows(ranks, drawn, record, None, len(table), max_rows)
+
+
+def _to_record(vectors: dict[str, NDArray[Any]]) -> NDArray[Any]:
+    """Join arrays of equal length into one, with a field for each."""
+    fields = [(name, values.dtype, values.shape[1:]) for name, values in vectors.items()]
+    return np.rec.fromarrays(list(vectors.values()), np.dtype(fields)).view(np.ndarray)
 
 
 def score_part(
@@ -461,12 +508,8 @@ def _sample_part(
             f"found shape {np.shape(cast(ArrayLike, X))}: pass the raw columns and a pipeline"
         )
     kept, ranks = _draw_sample_rows(len(y), number, max_rows)
-    vectors = np.empty(
-        len(kept), [("position", np.int64), ("y", y.dtype, y.shape[1:]), ("weight", float)]
-    )
-    vectors["position"] = (number << 32) + kept
-    vectors["y"] = y[kept]
-    vectors["weight"] = 1.0 if weight is None else weight[kept]
+    weight = np.ones(len(kept)) if weight is None else weight[kept].astype(float)
+    vectors = _to_record({"position": (number << 32) + kept, "y": y[kept], "weight": weight})
     like = safe_indexing(name_block(X, names), slice(1))
     return _RankedRows(ranks, table.iloc[kept], vectors, like, len(y), max_rows)
 
@@ -526,13 +569,12 @@ def _sum_by_category(column: pd.Series[Any], terms: dict[str, Array]) -> pd.Data
     """
     is_number = kind_of(column) == NUMBER
     # The first rows are enough to rule out most numeric columns cheaply.
-    if is_number and column.iloc[:_MAX_CATEGORIES].nunique() > _MAX_NUMERIC_VALUES:
+    if is_number and column.iloc[:_MAX_CATEGORIES].nunique() > MAX_NUMERIC_VALUES:
         return None
-    codes, categories = factorize(column)
-    if len(categories) > (_MAX_NUMERIC_VALUES if is_number else _MAX_CATEGORIES):
+    codes, names = code_categories(column)
+    if len(names) - 1 > (MAX_NUMERIC_VALUES if is_number else _MAX_CATEGORIES):
         return None
-    names = [MISSING, *map(category_name, categories)]
-    sums = _sum_by_code(terms, codes + 1, names)  # The code of a missing value is -1.
+    sums = _sum_by_code(terms, codes, names)
     return sums[sums["rows"] > 0]
 
 

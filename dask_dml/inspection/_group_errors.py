@@ -7,8 +7,8 @@ normally distributed, their p-values come from the binomial and Poisson distribu
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
 
 import numpy as np
 import pandas as pd
@@ -22,14 +22,17 @@ from dask_dml.metrics._outputs import Outputs, compute_class_indices
 from dask_dml.metrics._plan import ScoredSamples
 from dask_dml.metrics._table import is_at_or_below
 
-_MAX_GROUPS = 12
 # A difference must be at least as unlikely as four standard errors, however few groups there are.
 # This leaves some room for the estimation error that every fitted model has.
 _MAX_P_VALUE = float(ndtr(-4.0))
-_ROUNDING_ERROR = 1e-7  # relative, as in float32
+# No model is exact. In 1 % of the rows or fewer, it may be off by this fraction of their mean
+# absolute error. It has seen more of a larger group, so the tolerance falls like a standard error.
+_MAX_TOLERANCE = 0.8
+ROUNDING_ERROR = 1e-7  # relative, as in float32
 # A quantile may miss the most frequent target by this fraction of the distance to the others.
 _MODE_TOLERANCE = 0.02
 
+Mask = NDArray[np.bool_]
 # Maps the name of a term of `compute_terms` to its sum in each group.
 _Sums = Mapping[str, Array]
 
@@ -55,23 +58,28 @@ def compare_outputs(scored: ScoredSamples, outputs: Outputs) -> tuple[Array, Arr
 # -- what is summed by group --------------------------------------------------------------------
 
 
+def compare_transformed(scored: ScoredSamples, outputs: Outputs) -> tuple[Array, Array, Mask]:
+    """Like `compare_outputs`, on the scale of a transformed target.
+
+    The mask tells which rows can be compared. The values of the others are 0.
+    """
+    values = np.array(compare_outputs(scored, outputs))
+    if outputs.target_transformers:
+        values = np.array([_transform_target(each, outputs) for each in values])
+    is_defined = np.isfinite(values).all(axis=0)
+    predicted, actual = np.where(is_defined, values, 0.0)
+    return predicted, actual, np.asarray(is_defined)
+
+
 def compute_terms(scored: ScoredSamples, outputs: Outputs) -> dict[str, Array]:
     """Return the values of each row that must be summed by group, each of shape (n,).
 
     If the model is right, "predicted" and "actual" have the same expectation. For a quantile model,
     they are the nominal and the actual coverage. "rows" is 0 for a row that cannot be compared.
     """
-    predicted, actual = compare_outputs(scored, outputs)
-    weight = scored.weight
-    terms = {"rows": np.ones(len(actual))}
-    if outputs.target_transformers:
-        transformed = np.array(
-            [_transform_target(values, outputs) for values in (predicted, actual)]
-        )
-        is_defined = np.isfinite(transformed).all(axis=0)
-        predicted, actual = np.where(is_defined, transformed, 0.0)
-        weight = np.where(is_defined, weight, 0.0)
-        terms["rows"] = np.where(is_defined, 1.0, 0.0)
+    predicted, actual, is_defined = compare_transformed(scored, outputs)
+    weight = np.where(is_defined, scored.weight, 0.0)
+    terms = {"rows": is_defined.astype(np.float64)}
     if outputs.quantile is not None:
         # A target that ties with its prediction may count as covered or not, which gives a lower
         # and an upper bound on the coverage.
@@ -81,16 +89,16 @@ def compute_terms(scored: ScoredSamples, outputs: Outputs) -> dict[str, Array]:
         terms["most_actual"] = np.where(is_covered | is_tied, weight, 0.0)
         predicted = np.full(len(actual), outputs.quantile)
         actual = is_covered.astype(np.float64)
-    return terms | _compute_moment_terms(predicted, actual, weight, outputs)
+    return terms | compute_moment_terms(predicted, actual, weight, outputs)
 
 
-def _compute_moment_terms(
+def compute_moment_terms(
     predicted: Array, actual: Array, weight: Array, outputs: Outputs
 ) -> dict[str, Array]:
     """Return the terms from which the tests estimate a group's means and variances."""
     terms: dict[str, Array] = {}
     residuals = actual - predicted
-    if _predicts_rates(outputs):
+    if predicts_rates(outputs):
         variance = predicted * (1.0 - predicted)
         terms["squares"] = weight * residuals**2
     else:
@@ -104,18 +112,19 @@ def _compute_moment_terms(
         "weight": weight,
         "predicted": weight * predicted,
         "actual": weight * actual,
+        "errors": weight * np.abs(residuals),
         "variance": weight * variance,
         "variance_w2": weight**2 * variance,
         "squares_w2": (weight * residuals) ** 2,
     }
 
 
-def _predicts_rates(outputs: Outputs) -> bool:
+def predicts_rates(outputs: Outputs) -> bool:
     """Whether the actual values are 0 or 1: a class, or whether a quantile covers the target."""
     return outputs.has_probabilities or outputs.quantile is not None
 
 
-def _is_tied(predicted: Array, actual: Array) -> NDArray[np.bool_]:
+def _is_tied(predicted: Array, actual: Array) -> Mask:
     """Whether each predicted quantile is so close to its target that they count as equal.
 
     A fit may give 1.99 for a count of 2, or 0.01 for claims that are mostly 0. The tolerances come
@@ -123,9 +132,9 @@ def _is_tied(predicted: Array, actual: Array) -> NDArray[np.bool_]:
     """
     values, counts = np.unique(actual, return_counts=True)
     gaps = np.diff(values)
-    gaps = gaps[gaps > _ROUNDING_ERROR * np.abs(values[1:])]
+    gaps = gaps[gaps > ROUNDING_ERROR * np.abs(values[1:])]
     errors = np.abs(predicted - actual)
-    is_equal = errors <= _ROUNDING_ERROR * np.abs(actual)
+    is_equal = errors <= ROUNDING_ERROR * np.abs(actual)
     if not len(gaps):  # All targets are equal, so assume that they are counts.
         return np.asarray(is_equal | (np.round(predicted) == actual))
     rounds_to_target = errors < 0.5 * gaps.min()
@@ -168,53 +177,52 @@ def average_terms(sums: pd.DataFrame, outputs: Outputs) -> pd.DataFrame:
 # -- the tests ----------------------------------------------------------------------------------
 
 
-class _BiasedGroup(NamedTuple):
-    """A row of the report's table of groups."""
-
-    name: str
-    n_rows: int
-    predicted: float
-    actual: float
+def limit_p_value(n_tests: Any) -> Array:
+    """Return the p-value that one of so many one-sided tests must reach (Bonferroni)."""
+    return np.asarray(np.minimum(_MAX_P_VALUE, SIGNIFICANCE / np.maximum(n_tests, 1)))
 
 
-def detect_biased_groups(groups: dict[str, pd.DataFrame], outputs: Outputs) -> dict[str, Any]:
-    """List the categories whose predictions differ most from their targets, if significantly.
-
-    ``groups`` maps each column to the sums of `compute_terms` by category.
-    """
-    # A smaller group must not be named, and its dispersion would be unreliable too.
-    tested = {
-        column: sums[(sums["rows"] >= MIN_NAMED_ROWS) & (sums["weight"] > 0.0)]
-        for column, sums in groups.items()
-        if len(sums) > 1
-    }
-    n_tails = 2 * sum(map(len, tested.values()))
-    max_p_value = min(_MAX_P_VALUE, SIGNIFICANCE / max(n_tails, 1))  # Bonferroni's correction
-    biased = []
-    for column, sums in tested.items():
-        significant = sums[_compute_p_values(sums, outputs) < max_p_value]
-        for category, predicted, actual in average_terms(significant, outputs).itertuples():
-            n_rows = int(significant["rows"][category])
-            biased.append(_BiasedGroup(f"{column} = {category}", n_rows, predicted, actual))
-    biased.sort(key=lambda group: -abs(group.predicted - group.actual))
-    return {
-        "columns": list(tested),
-        "worst": biased[:_MAX_GROUPS],
-        "count": len(biased),
-    }
+def compute_tolerance(fraction: Any) -> Array:
+    """Return the relative error that is no weakness in a group with this fraction of the rows."""
+    return np.asarray(_MAX_TOLERANCE * np.sqrt(0.01 / np.maximum(fraction, 0.01)))
 
 
-def _compute_p_values(table: pd.DataFrame, outputs: Outputs) -> Array:
-    """Test for each category whether the model is biased on it, and return one-sided p-values.
+def compute_p_values(table: pd.DataFrame, outputs: Outputs) -> Array:
+    """Test for each group whether the model is biased on it, and return one-sided p-values.
 
-    ``table`` has each category's sums of `compute_terms`. If all residuals are 0, p may be NaN.
+    ``table`` has each group's sums of `compute_terms`. If all residuals are 0, p may be NaN.
     Classifiers and quantile models get a binomial test, and regressors one of two others.
     """
     sums = {name: table[name].to_numpy() for name in table.columns}
     with np.errstate(divide="ignore", invalid="ignore"):
-        if _predicts_rates(outputs):
+        if predicts_rates(outputs):
             return _test_rates(sums)
         return _test_means(sums, outputs.variance_power)
+
+
+def iter_biased_categories(
+    table: pd.DataFrame, outputs: Outputs, max_p_value: Array
+) -> Iterator[tuple[float, str]]:
+    """Yield the categories that are biased, and more so than the other rows, each with its z-score.
+
+    ``table`` has the sums of `compute_terms` by category. Each one is set aside in turn.
+    """
+    # A smaller group must not be named, and its dispersion would be unreliable too.
+    own = table[(table["rows"] >= MIN_NAMED_ROWS) & (table["weight"] > 0.0)]
+    tolerance = compute_tolerance(own["rows"] / table["rows"].sum())
+    is_large = (own["actual"] - own["predicted"]).abs() >= tolerance * own["errors"]
+    own = own[is_large & (compute_p_values(own, outputs) < max_p_value)]
+    while len(own) and len(table) > 1:
+        both = (own, table.sum() - own)
+        bias, other_bias = ((each["actual"] - each["predicted"]) / each["weight"] for each in both)
+        variance = sum(each["squares_w2"].abs() / each["weight"] ** 2 for each in both)
+        z_scores = ((bias - other_bias).abs() / variance**0.5)[bias.abs() >= other_bias.abs()]
+        if not ndtr(-z_scores.max()) < _MAX_P_VALUE:
+            return
+        category = z_scores.idxmax()
+        yield z_scores.max(), str(category)
+        own = own.drop(category)
+        table = table.drop(category)
 
 
 def _test_means(sums: _Sums, variance_power: float) -> Array:
