@@ -32,10 +32,9 @@ from dask_dml.metrics._plan import ScoredSamples
 _MAX_RESIDUAL = 4.0
 # The mean of the squared ranks of normal errors rises by this much if they are 1.4 times as large.
 _MIN_RANK_EXCESS = 0.13
-# Tests of numbers are so sensitive that a large group needs this tolerance too.
-_MIN_TOLERANCE = 0.35
 # A classifier's small errors hardly change its accuracy, which needs only this part of a tolerance.
 _ACCURACY_TOLERANCE = 0.6
+_MIN_TREND_POINTS = 6
 _MAX_CHECKED_CLASSES = 10
 _N_MARGIN_BINS = 20
 
@@ -83,10 +82,8 @@ class _MeanCheck(Check):
     def matters(self, group: Mask, excess: float, weight: Array) -> bool:
         errors = (weight * (self.actual - self.predicted))[group]
         bias = -errors.sum() if self.is_spread else np.sign(excess) * errors.sum()
-        tolerance = compute_tolerance(group.mean())
-        if not self.has_events:
-            tolerance = np.maximum(tolerance, _MIN_TOLERANCE)
-        elif self.is_spread:
+        tolerance = compute_tolerance(group.mean(), has_events=self.has_events)
+        if self.is_spread:
             tolerance = _ACCURACY_TOLERANCE * tolerance
         return bool(bias > tolerance * np.abs(errors).sum())
 
@@ -101,19 +98,21 @@ class _MeanCheck(Check):
 class _ScaleCheck(Check):
     """Compares absolute errors with those of the other rows that have similar predictions."""
 
-    errors: Array
+    errors: Array  # with their signs
 
     def confirms(self, group: Mask, excess: float, max_p_value: float) -> bool:
         return excess >= _MIN_RANK_EXCESS
 
     def matters(self, group: Mask, excess: float, weight: Array) -> bool:
-        expected, actual = self.compare(group, weight)
-        tolerance = np.maximum(compute_tolerance(group.mean()), _MIN_TOLERANCE)
-        return bool(actual > (1.0 + tolerance) * expected)
+        expected, _ = self.compare(group, weight)
+        # A bias makes the errors larger too, and has a check of its own.
+        bias = np.median(self.errors[group & (weight > 0.0)])
+        spread = np.average(np.abs(self.errors - bias), weights=weight * group)
+        return bool(spread > (1.0 + compute_tolerance(group.mean(), has_events=False)) * expected)
 
     def compare(self, group: Mask, weight: Array) -> tuple[float, float]:
         scale = _fit_scale(self.errors, self.trends, (self.weight > 0.0) & ~group)
-        expected, actual = np.average([scale, self.errors], axis=1, weights=weight * group)
+        expected, actual = np.average([scale, np.abs(self.errors)], axis=1, weights=weight * group)
         return expected, actual
 
 
@@ -125,11 +124,35 @@ def name_measure(outputs: Outputs) -> str:
 
 
 def iter_checks(scored: ScoredSamples, outputs: Outputs, weight: Array) -> Iterator[Check]:
-    """Yield the checks that suit a model, for the rows whose ``weight`` is not 0."""
+    """Return the checks that suit a model, for the rows whose ``weight`` is not 0."""
     predicted, actual, _ = compare_transformed(scored, outputs)
-    if outputs.classes is not None:
-        yield from _iter_class_checks(scored, outputs, predicted, actual, weight)
-        return
+    iterate = _iter_regression_checks if outputs.classes is None else _iter_class_checks
+    return iterate(scored, outputs, predicted, actual, weight)
+
+
+def orthonormalize(trends: tuple[Array, ...], weight: Array) -> Array:
+    """Return a basis for the trends and a constant that is orthonormal with these weights."""
+    fractions = weight / weight.sum()
+    columns = [np.ones(len(weight))]
+    for values in trends:
+        trend = values / (np.abs(values).max() or 1.0)  # Its squares must not overflow.
+        centered = trend - fractions @ trend
+        deviation = np.sqrt(fractions @ centered**2)
+        # A trend through a few points would absorb whatever sets one of them apart.
+        if deviation > 1e-9 and len(pd.unique(trend)) >= _MIN_TREND_POINTS:
+            columns.append(centered / deviation)
+    basis = np.column_stack(columns)
+    variances, directions = np.linalg.eigh((basis.T * weight) @ basis)
+    is_independent = variances > 1e-9 * variances.max()
+    return np.asarray(basis @ (directions[:, is_independent] / np.sqrt(variances[is_independent])))
+
+
+# -- regression ---------------------------------------------------------------------------------
+
+
+def _iter_regression_checks(
+    scored: ScoredSamples, outputs: Outputs, predicted: Array, actual: Array, weight: Array
+) -> Iterator[Check]:
     is_counted = weight > 0.0
     is_mostly_zero = np.mean(actual[is_counted] == 0.0) > 0.5
     if outputs.quantile is not None:
@@ -145,13 +168,13 @@ def iter_checks(scored: ScoredSamples, outputs: Outputs, weight: Array) -> Itera
         np.log(magnitude + 0.1 * (magnitude[is_counted].mean() or 1.0)),
         np.log(np.where(scored.weight > 0.0, scored.weight, 1.0)),  # They may be exposures.
     )
-    errors = np.abs(actual - predicted)
+    errors = actual - predicted
     scale = _fit_scale(errors, trends, is_counted)
     if outputs.quantile is None:
         yield _check_means(predicted, actual, scale, weight, outputs)
     # Like Conover's test, we compare squared ranks, which no outlier sways. In single precision,
     # rounding does not decide between equal errors.
-    relative = pd.Series((errors / scale).astype(np.float32)).where(is_counted)
+    relative = pd.Series((np.abs(errors) / scale).astype(np.float32)).where(is_counted)
     yield _ScaleCheck(
         measure="mean absolute error",
         residuals=relative.rank(pct=True).fillna(0.0).to_numpy() ** 2,
@@ -162,28 +185,10 @@ def iter_checks(scored: ScoredSamples, outputs: Outputs, weight: Array) -> Itera
     )
 
 
-def orthonormalize(trends: tuple[Array, ...], weight: Array) -> Array:
-    """Return a basis for the trends and a constant that is orthonormal with these weights."""
-    fractions = weight / weight.sum()
-    columns = [np.ones(len(weight))]
-    for trend in trends:
-        centered = trend - fractions @ trend
-        deviation = np.sqrt(fractions @ centered**2)
-        if deviation > 1e-9 * (fractions @ np.abs(trend)):
-            columns.append(centered / deviation)
-    basis = np.column_stack(columns)
-    variances, directions = np.linalg.eigh((basis.T * weight) @ basis)
-    is_independent = variances > 1e-9 * variances.max()
-    return np.asarray(basis @ (directions[:, is_independent] / np.sqrt(variances[is_independent])))
-
-
-# -- regression ---------------------------------------------------------------------------------
-
-
 def _fit_scale(errors: Array, trends: tuple[Array, ...], is_counted: Mask) -> Array:
     """Return the absolute error that the trends in the counted rows predict for each row."""
     basis = orthonormalize(trends, is_counted.astype(np.float64))
-    counted = errors[is_counted]
+    counted = np.abs(errors[is_counted])
     log_errors = np.log(counted + 0.1 * (np.median(counted) or counted.mean() or 1.0))
     fitted = basis @ (log_errors @ basis[is_counted])
     scale = np.exp(np.clip(fitted, fitted[is_counted].min(), fitted[is_counted].max()))
@@ -237,11 +242,22 @@ def _check_events(
         variance=variance + min_variance,
         has_events=True,
         is_binomial=is_binomial,
+        trends=(_shift_odds(predicted, actual, weight),) if is_binomial else (),
         predicted=predicted,
         actual=actual,
         terms=compute_moment_terms(predicted, actual, weight, outputs),
         outputs=outputs,
     )
+
+
+def _shift_odds(predicted: Array, actual: Array, weight: Array) -> Array:
+    """Multiply all odds by the factor that fits best (Mantel and Haenszel).
+
+    As a trend, these probabilities absorb that a model is too high or too sure in all rows.
+    """
+    n_missed = weight @ (actual * (1.0 - predicted)) + weight.mean()
+    n_false = weight @ ((1.0 - actual) * predicted) + weight.mean()
+    return np.asarray(n_missed * predicted / (n_missed * predicted + n_false * (1.0 - predicted)))
 
 
 def _iter_class_checks(
@@ -255,17 +271,19 @@ def _iter_class_checks(
     sides: tuple[Array, ...] = ()
     if len(outputs.classes) == 2:
         yield _check_events(name_measure(outputs), predicted, actual, weight, as_rates)
-        sides = (np.sign(predicted - 0.5),)
+        side = np.sign(predicted - 0.5)
+        shifted = _shift_odds(predicted, actual, weight)
+        sides = (side * shifted, side * (1.0 - shifted))
         actual = np.where(predicted > 0.5, actual, 1.0 - actual)
         predicted = np.maximum(predicted, 1.0 - predicted)
     elif outputs.has_probabilities and len(outputs.classes) <= _MAX_CHECKED_CLASSES:
         for label, rates in zip(outputs.classes, outputs.convert(scored.scores).T, strict=True):
             has_label = (scored.y == label).astype(np.float64)
             yield _check_events(f"rate of {label}", rates, has_label, weight, outputs)
-        sides = tuple(np.eye(len(outputs.classes))[:, scored.scores.argmax(axis=1)])
+        sides = tuple(np.eye(len(outputs.classes))[:, scored.scores.argmax(axis=1)] * predicted)
     check = _check_events("accuracy", predicted, actual, weight, as_rates)
-    # A model may favor a class in all rows, or be too sure in all of them.
-    yield replace(check, residuals=-check.residuals, is_spread=True, trends=(*sides, predicted))
+    trends = check.trends + sides  # A model may favor a class in all rows.
+    yield replace(check, residuals=-check.residuals, is_spread=True, trends=trends)
 
 
 def _estimate_probabilities(scores: Array, actual: Array, weight: Array) -> Array:

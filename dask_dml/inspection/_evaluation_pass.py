@@ -429,7 +429,8 @@ def _draw_searched_rows(
         if str(name) not in groups:
             continue
         column = table[name].iloc[kept].reset_index(drop=True)
-        numbers = None if type_of(column) == "bool" else steps.read_numbers(column)
+        has_own_names = type_of(column) in ("bool", "durations")
+        numbers = None if has_own_names else steps.read_numbers(column)
         if numbers is not None:
             columns[str(name)] = numbers
         elif groups[str(name)].table is not None:

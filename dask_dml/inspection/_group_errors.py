@@ -28,6 +28,8 @@ _MAX_P_VALUE = float(ndtr(-4.0))
 # No model is exact. In 1 % of the rows or fewer, it may be off by this fraction of their mean
 # absolute error. It has seen more of a larger group, so the tolerance falls like a standard error.
 _MAX_TOLERANCE = 0.8
+_MIN_TOLERANCE = 0.35
+_MIN_EVENT_TOLERANCE = 0.2  # The mean absolute error of rare events is twice their rate.
 ROUNDING_ERROR = 1e-7  # relative, as in float32
 # A quantile may miss the most frequent target by this fraction of the distance to the others.
 _MODE_TOLERANCE = 0.02
@@ -182,9 +184,10 @@ def limit_p_value(n_tests: Any) -> Array:
     return np.asarray(np.minimum(_MAX_P_VALUE, SIGNIFICANCE / np.maximum(n_tests, 1)))
 
 
-def compute_tolerance(fraction: Any) -> Array:
+def compute_tolerance(fraction: Any, *, has_events: bool) -> Array:
     """Return the relative error that is no weakness in a group with this fraction of the rows."""
-    return np.asarray(_MAX_TOLERANCE * np.sqrt(0.01 / np.maximum(fraction, 0.01)))
+    tolerance = _MAX_TOLERANCE * np.sqrt(0.01 / np.maximum(fraction, 0.01))
+    return np.asarray(np.maximum(tolerance, _MIN_EVENT_TOLERANCE if has_events else _MIN_TOLERANCE))
 
 
 def compute_p_values(table: pd.DataFrame, outputs: Outputs) -> Array:
@@ -209,7 +212,7 @@ def iter_biased_categories(
     """
     # A smaller group must not be named, and its dispersion would be unreliable too.
     own = table[(table["rows"] >= MIN_NAMED_ROWS) & (table["weight"] > 0.0)]
-    tolerance = compute_tolerance(own["rows"] / table["rows"].sum())
+    tolerance = compute_tolerance(own["rows"] / table["rows"].sum(), has_events=True)
     is_large = (own["actual"] - own["predicted"]).abs() >= tolerance * own["errors"]
     own = own[is_large & (compute_p_values(own, outputs) < max_p_value)]
     while len(own) and len(table) > 1:

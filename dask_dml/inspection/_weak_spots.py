@@ -190,7 +190,7 @@ def _scan(
         max_p_values = limit_p_value(2 * n_columns * grouping.n_tests)
         with np.errstate(divide="ignore", invalid="ignore"):
             is_weak = _mark_outstanding(check, own, totals, min_z_scores=-ndtri(max_p_values))
-            evidence = _weigh_evidence(own, totals) - np.log(grouping.n_tests)
+            evidence = _weigh_evidence(check, own, totals) - np.log(grouping.n_tests)
         if is_weak.any():
             best = int(np.where(is_weak, evidence, -np.inf).argmax())
             excess = own.excess[best] / (own.information[best] * own.unabsorbed[best])
@@ -251,13 +251,13 @@ def _mark_outstanding(check: Check, own: _Scores, totals: _Scores, min_z_scores:
     return np.asarray(is_testable & is_significant & is_worse)
 
 
-def _weigh_evidence(own: _Scores, totals: _Scores) -> Array:
-    """Return the log-likelihood ratio of a Poisson count that is as far from its mean.
-
-    Unlike z squared, it does not overrate a few rare events. Nor may it rest on the rows of which a
-    classifier is surest, so their variance is moved halfway to that of all rows.
-    """
+def _weigh_evidence(check: Check, own: _Scores, totals: _Scores) -> Array:
+    """Return the log-likelihood ratio of each group's excess."""
+    z_squared = own.excess**2 / (own.variance * own.unabsorbed)
+    if not check.has_events:
+        return np.asarray(z_squared / 2.0)
+    # The evidence must not rest on the rows of which a model is surest, so their variance is moved
+    # halfway to that of all rows. And only a Poisson likelihood does not overrate a few events.
     inflation = 0.5 + 0.5 * (own.weight / own.information) / (totals.weight / totals.information)
     shift = np.abs(own.excess) / (inflation * own.information * own.unabsorbed)
-    z_squared = own.excess**2 / (inflation * own.variance * own.unabsorbed)
-    return np.asarray(z_squared * ((1.0 + shift) * np.log1p(shift) - shift) / shift**2)
+    return np.asarray(z_squared / inflation * ((1.0 + shift) * np.log1p(shift) - shift) / shift**2)

@@ -156,6 +156,12 @@ def test_errors_near_the_boundary_are_no_weak_spot_without_probabilities(houses)
     assert list_names(model, X, y ^ (X["rooms"] == 2)) == ["rooms = 2"]
 
 
+def test_a_group_that_decides_the_prediction_can_be_weak(houses, noise):
+    X = houses[["garage"]]
+    y = 50_000.0 * X["garage"] + np.where(X["garage"], 1.0, 4.0) * noise
+    assert list_names(LinearRegression().fit(X, y), X, y) == ["garage = False"]
+
+
 @pytest.mark.parametrize("unit", [1e-9, 1.0, 1e12])
 def test_an_edge_is_no_value_of_a_row(unit, noise):
     values = unit * np.random.default_rng(3).lognormal(size=N)
@@ -183,7 +189,7 @@ def test_lazy_rows_have_the_same_weak_spots(kind, houses, noise, tmp_path):
         lazy = analyze(model, frame, "price")
     local = analyze(model, table, "price")
     assert {spot[0] for spot in local["worst"]} == {"neighborhood = c", "year_built < 1890"}
-    assert lazy["worst"] == [pytest.approx(spot, rel=1e-4) for spot in local["worst"]]
+    pd.testing.assert_frame_equal(pd.DataFrame(lazy["worst"]), pd.DataFrame(local["worst"]))
 
 
 @pytest.mark.slow
