@@ -81,7 +81,9 @@ class Grouping:
         bins = np.where(np.isnan(numbers), n_bins, np.searchsorted(edges, numbers, side="right"))
         starts, stops = np.triu_indices(n_bins + 1, 1)
         is_open = (starts == 0) | (stops == n_bins)
-        n_tests = np.where(is_open, 2 * n_bins, len(starts))
+        # A few numbers may be codes, so there a single one is the simpler explanation.
+        is_simple = stops == starts + 1 if has_few_values else is_open
+        n_tests = np.where(is_simple, n_bins, n_bins**2)
         return cls(
             column,
             bins=bins.astype(np.int16),
