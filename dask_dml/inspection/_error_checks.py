@@ -88,8 +88,12 @@ class _MeanCheck(Check):
         return bool(bias > tolerance * np.abs(errors).sum())
 
     def compare(self, group: Mask, weight: Array) -> tuple[float, float]:
-        values = {"weight": 1.0, "predicted": self.predicted, "actual": self.actual}
-        sums = {name: [(weight * each)[group].sum()] for name, each in values.items()}
+        own = weight * group
+        sums = {
+            "weight": [own.sum()],
+            "predicted": own @ self.predicted,
+            "actual": own @ self.actual,
+        }
         ((predicted, actual),) = average_terms(pd.DataFrame(sums), self.outputs).to_numpy()
         return predicted, actual
 
@@ -177,7 +181,7 @@ def _iter_regression_checks(
     relative = pd.Series((np.abs(errors) / scale).astype(np.float32)).where(is_counted)
     yield _ScaleCheck(
         measure="mean absolute error",
-        residuals=relative.rank(pct=True).fillna(0.0).to_numpy() ** 2,
+        residuals=np.square(relative.rank(pct=True).fillna(0.0).to_numpy(np.float64)),
         weight=is_counted.astype(np.float64),
         is_spread=True,
         trends=trends,
@@ -216,11 +220,9 @@ def _check_coverage(scored: ScoredSamples, outputs: Outputs, weight: Array) -> C
     terms = compute_terms(scored._replace(sample_weight=None), outputs)
     nominal = terms["predicted"]
     untied = np.clip(nominal, terms["least_actual"], terms["most_actual"])
+    as_rates = replace(outputs, target_transformers=())  # A coverage is no value of the target.
     return replace(
-        # A coverage is no value of the target, so it must not be transformed back.
-        _check_events(
-            "coverage", nominal, untied, weight, replace(outputs, target_transformers=())
-        ),
+        _check_events("coverage", nominal, untied, weight, as_rates),
         actual=terms["actual"],
         terms=compute_terms(scored._replace(sample_weight=weight), outputs),
     )

@@ -84,7 +84,7 @@ _MAX_CATEGORIES = 1_000
 _SEARCHED_ROWS = 100_000
 _SEARCHED_VALUES = 6_000_000
 # A matrix with more columns than this is too large to convert to a DataFrame, so the report omits
-# the feature importance and the error analysis by category.
+# the feature importance and the error analysis by group.
 _MAX_COLUMNS = 2_000
 
 

@@ -26,10 +26,9 @@ from dask_dml.metrics._table import is_at_or_below
 # This leaves some room for the estimation error that every fitted model has.
 _MAX_P_VALUE = float(ndtr(-4.0))
 # No model is exact. In 1 % of the rows or fewer, it may be off by this fraction of their mean
-# absolute error. It has seen more of a larger group, so the tolerance falls like a standard error.
+# absolute error. It has seen more of a larger group, whose tolerance is therefore smaller.
 _MAX_TOLERANCE = 0.8
-_MIN_TOLERANCE = 0.35
-_MIN_EVENT_TOLERANCE = 0.2  # The mean absolute error of rare events is twice their rate.
+_MIN_TOLERANCE = 0.2
 ROUNDING_ERROR = 1e-7  # relative, as in float32
 # A quantile may miss the most frequent target by this fraction of the distance to the others.
 _MODE_TOLERANCE = 0.02
@@ -186,8 +185,10 @@ def limit_p_value(n_tests: Any) -> Array:
 
 def compute_tolerance(fraction: Any, *, has_events: bool) -> Array:
     """Return the relative error that is no weakness in a group with this fraction of the rows."""
-    tolerance = _MAX_TOLERANCE * np.sqrt(0.01 / np.maximum(fraction, 0.01))
-    return np.asarray(np.maximum(tolerance, _MIN_EVENT_TOLERANCE if has_events else _MIN_TOLERANCE))
+    # The mean absolute error of events is mostly chance. For numbers it is often the model's own,
+    # as with the steps of trees, which do not average out as fast.
+    decay = (0.01 / np.maximum(fraction, 0.01)) ** (0.5 if has_events else 0.25)
+    return np.asarray(np.maximum(_MAX_TOLERANCE * decay, _MIN_TOLERANCE))
 
 
 def compute_p_values(table: pd.DataFrame, outputs: Outputs) -> Array:

@@ -105,7 +105,7 @@ class Grouping:
         members = scipy.sparse.csc_array(
             (np.ones(n_rows), self.bins + 1, np.arange(n_rows + 1)), (self._n_bins + 1, n_rows)
         )
-        totals = np.cumsum(members @ terms, axis=0).T
+        totals = np.asarray(members @ terms).cumsum(axis=0).T
         return np.asarray(totals[:, self.stops] - totals[:, self.starts])
 
     def select(self, group: int, *, with_margin: bool = False) -> NDArray[np.bool_]:

@@ -35,8 +35,9 @@ _MAX_SPOTS = 8
 # listed only if it has these fractions of the evidence and of the mean error of those before it.
 _MIN_EVIDENCE = 0.05
 _MIN_ERROR = 0.1
-# A larger spread in more than this fraction of the rows is the rule, and no weak spot.
-_MAX_SPREAD_FRACTION = 2 / 3
+# In more than this fraction of the rows, a larger spread is the rule. And a second bias in so many
+# of the other rows is the counterpart of the first.
+_MAX_FRACTION = 2 / 3
 # Where another test decides, the z-score must reach only this fraction of its limit.
 _SCREENING = 0.7
 # The dispersion of rates is shrunk toward 1, as if by this many more events.
@@ -137,6 +138,7 @@ def _search(searched: SearchedRows, groupings: list[Grouping], outputs: Outputs)
     tilts: tuple[Array, ...] = ()
     min_evidence = -np.inf
     min_error = 0.0
+    max_fraction = 1.0
     while is_left.sum() > MIN_NAMED_ROWS and errors[is_left].mean() > rounding_error:
         # 1. Each check proposes a group of each column, and the best one that is weak wins.
         candidates: list[_Candidate] = []
@@ -146,9 +148,11 @@ def _search(searched: SearchedRows, groupings: list[Grouping], outputs: Outputs)
         best = next((each for each in candidates if each.is_weak(weight)), None)
         if best is None:
             return
-        error = errors[is_left & best.grouping.select(best.group)].mean()
-        if best.evidence < min_evidence or error < min_error:
+        is_inside = best.grouping.select(best.group)[is_left]
+        error = errors[is_left][is_inside].mean()
+        if best.evidence < min_evidence or error < min_error or is_inside.mean() > max_fraction:
             return
+        max_fraction = _MAX_FRACTION
         min_evidence = max(min_evidence, _MIN_EVIDENCE * best.evidence)
         min_error = max(min_error, _MIN_ERROR * error)
 
@@ -243,7 +247,7 @@ def _mark_outstanding(check: Check, own: _Scores, totals: _Scores, min_z_scores:
     is_testable = (own.n_rows >= MIN_NAMED_ROWS) & (own.unabsorbed > 1e-6)
     is_significant = own.excess**2 > min_z_scores**2 * own.variance * own.unabsorbed
     if check.is_spread:
-        is_worse = (own.excess > 0.0) & (own.n_rows <= _MAX_SPREAD_FRACTION * totals.n_rows)
+        is_worse = (own.excess > 0.0) & (own.n_rows <= _MAX_FRACTION * totals.n_rows)
     else:
         # A group differs from its complement as much as that differs from the group.
         other_bias = other_residual / (totals.information - own.information)

@@ -10,11 +10,14 @@ from scipy.special import expit
 from sklearn.base import BaseEstimator, ClassifierMixin, RegressorMixin
 from sklearn.dummy import DummyRegressor
 from sklearn.linear_model import LinearRegression, RidgeClassifier
+from support.clinics import allow_bins
 from support.tiers import soak
 from support.weak_spots import make_case, names_spot
 
 import dask_dml as dml
+from dask_dml._inputs.rows import open_rows
 from dask_dml.inspection._evaluation_pass import run_test_pass
+from dask_dml.inspection._party_report import analyze_at_parties
 from dask_dml.linear_model import Ridge
 
 N = 4_000
@@ -206,6 +209,30 @@ def test_a_large_test_set_is_sampled_but_hides_no_small_category(houses, noise):
     X.loc[is_rare, "neighborhood"] = "z"
     ((name, n_rows, *_),) = analyze(TruePrice(), X, price_of(X) + errors + 1e5 * is_rare)["worst"]
     assert (name, n_rows) == ("neighborhood = z", 50)
+
+
+@pytest.mark.slow
+@allow_bins
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_parties_blame_no_complement_and_no_shared_bias(is_shared, noise, tmp_path):
+    X = (np.random.default_rng(5).random((N, 2)) < [0.3, 0.5]).astype(float)
+    bias = 40_000.0 * (1.0 if is_shared else X[:, 0] - 0.3)
+    parties = ["bank", "shop"]
+    for party, rows in zip(parties, np.array_split(np.arange(N), 2), strict=True):
+        dml.write_dataset(tmp_path / party, X[rows], (noise + bias)[rows])
+    dataset = dml.open_dataset([tmp_path / name for name in parties], join="rows", owners=parties)
+    groups = analyze_at_parties(Ridge().fit(X, noise), open_rows(dataset), "y", None)["groups"]
+    assert [spot[0] for spot in groups["worst"]] == ([] if is_shared else ["x0 = 1"])
+    assert groups["overall"]["actual"] == pytest.approx((noise + bias).mean())
+
+
+def test_the_page_names_a_weak_spot_as_text(noise, tmp_path):
+    X = pd.DataFrame({"<i>year</i>": np.arange(N) % 140 + 1880})
+    y = np.where(X["<i>year</i>"] < 1920, 10.0, 1.0) * noise
+    dml.write_report(DummyRegressor().fit(X, y), tmp_path / "report.html", X, y)
+    page = (tmp_path / "report.html").read_text("utf-8").replace("<wbr>", "")
+    assert "&lt;i&gt;year&lt;/i&gt; &lt; 1920" in page
+    assert "mean absolute error higher than expected" in page
 
 
 @pytest.mark.exhaustive
