@@ -28,12 +28,12 @@ from dask_dml._utils.typing import Array
 from dask_dml.errors import IncompatibleError
 from dask_dml.inspection._error_analysis import RARE_SHARE
 from dask_dml.inspection._evaluation_pass import (
-    MISSING,
     SHUFFLED_ROWS,
     EvaluationSample,
     FittedSteps,
 )
 from dask_dml.inspection._explanations import Explainer, score_shuffled
+from dask_dml.inspection._groupings import MISSING
 from dask_dml.metrics._evaluate import compute_scores
 from dask_dml.metrics._nested_models import iter_layers
 from dask_dml.metrics._table import METRICS

@@ -103,11 +103,11 @@ def write_report(
 
     Notes
     -----
-    The model is applied to the whole test set in one pass. The metrics and the error analysis use
-    all of its rows, and are computed on the workers if X is lazy. Feature importance and partial
-    dependence are estimated from a random sample, whose size is stated in the report. A random
-    sample of about 100,000 rows determines the bins of the plots, and a regressor's plot of actual
-    against predicted values.
+    The model is applied to the whole test set in one pass. The metrics use all of its rows, and
+    are computed on the workers if X is lazy. Feature importance and partial dependence are
+    estimated from a random sample, whose size is stated in the report. Random samples of about
+    100,000 rows determine the weak spots of the error analysis, the bins of the plots, and a
+    regressor's plot of actual against predicted values.
 
     Examples
     --------

@@ -164,7 +164,7 @@ def test_trees_have_shap_values_by_column_of_the_table(table, report):
 def test_groups_and_periods_count_all_rows(model, table, report):
     wrong = table.assign(late=table["late"].where(table["country"] != "DE", 1))
     results = report(model, wrong, wrong["late"])["results"]
-    name, rows, predicted, actual = results["groups"]["worst"][0]
+    name, rows, predicted, actual, _ = results["groups"]["worst"][0]
     assert (name, rows, actual) == ("country = DE", (table["country"] == "DE").sum(), 1.0)
     own = model.predict_proba(table)[table["country"] == "DE", 1]
     assert predicted == pytest.approx(own.mean())
@@ -207,7 +207,9 @@ def test_the_test_set_may_be_in_any_container(kind, model, table, report, tmp_pa
     names = ["accuracy", "balanced_accuracy", "roc_auc", "average_precision", "log_loss", "brier"]
     assert [row[2] for row in results["metrics"]] == pytest.approx([known[name] for name in names])
     assert results["drivers"]["importances"][0][0] in ("km", "x0")
-    assert results["groups"]["columns"] == ([] if kind in ("lists", "dataset") else ["country"])
+    assert results["groups"]["columns"] == (
+        ["x0", "x1"] if kind in ("lists", "dataset") else ["km", "country", "noise"]
+    )
 
 
 @pytest.mark.slow
@@ -308,7 +310,7 @@ def test_categories_of_a_dataset_are_one_column(table, report, tmp_path):
     dataset = dml.ingest(tmp_path / "orders.csv", store, target="late", categorical=["country"])
     results = report(LogisticRegression().fit(dataset), dataset)["results"]
     assert {name for name, _, _ in results["drivers"]["importances"]} == {"km", "country"}
-    assert results["groups"]["columns"] == ["country"]
+    assert results["groups"]["columns"] == ["km", "country"]
 
 
 @pytest.mark.slow

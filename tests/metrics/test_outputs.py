@@ -331,7 +331,7 @@ def test_groups_are_compared_on_the_scale_of_a_transformed_target(report, tmp_pa
     files = write_files(tmp_path, y)
     assert evaluate(model, files, "price")["r2"] == pytest.approx(model.score(X, y))
     results = report(model, files, "price")["results"]
-    ((name, _, _, actual),) = results["groups"]["worst"]
+    ((name, _, _, actual, _),) = results["groups"]["worst"]
     assert (name, results["uncompared"]) == ("branch = a", 1)
     assert actual == pytest.approx(np.exp(np.log(y[is_wrong]).mean()))
 

@@ -319,6 +319,7 @@ USES = {
 def test_neither_the_caller_nor_any_task_gets_all_rows(use, monkeypatch):
     monkeypatch.setattr("dask_dml.inspection._evaluation_pass._SAMPLE_ROWS", 10)
     monkeypatch.setattr("dask_dml.inspection._evaluation_pass.SHUFFLED_ROWS", 400)
+    monkeypatch.setattr("dask_dml.inspection._evaluation_pass._SEARCHED_ROWS", 400)
     monkeypatch.setattr("dask_dml.inspection._error_analysis._SAMPLE_ROWS", 100)
     monkeypatch.setattr("dask_dml.metrics._plan._BATCH_VALUES", 8_000)
     random = np.random.default_rng(0)
