@@ -27,6 +27,8 @@ _CHECK_S = 0.2
 _REQUEST_S = 60.0
 # A call waits this long for the workers to confirm. An idle one needs a few milliseconds.
 _CONFIRM_S = 0.25
+# The user's own waits for a client pass through this module too; see `intercept_waits`.
+_WAITING_MODULE = in_loop.__module__
 
 
 async def guard_worker(pool: Callable[[str], Any], worker: str, guard: str, is_on: bool) -> None:
@@ -111,7 +113,7 @@ class _Guard:
     def _forget_ended_calls(self) -> None:
         now_s = time.monotonic()
         for thread_id, seen_s in self.callers.copy().items():
-            modules = list_running_modules(thread_id)
+            modules = list_running_modules(thread_id) - {_WAITING_MODULE}
             if any(module.startswith("dask_dml.") for module in modules):
                 self.callers[thread_id] = now_s
             elif now_s > seen_s + LINGER_S and self.callers[thread_id] == seen_s:

@@ -129,6 +129,7 @@ class _WorkerHealth:
     address: str
     heartbeats: PhiAccrual
     last_sign_s: float  # time at which the worker last sent a heartbeat or answered a direct ping
+    n_signs: int = 0  # The first comes with joining, before the worker has finished its imports.
     overdue_at_s: float = math.inf  # time at which the next heartbeat becomes overdue
     inquired_at_s: float = -math.inf  # time of the last `Inquire` action for this worker
     # How many pings have failed since the worker was last heard from. The first field counts pings
@@ -343,6 +344,7 @@ class FailureDetector:
     def _record_alive(self, health: _WorkerHealth, time_s: float) -> list[Action]:
         """Record a sign of life from the worker, which clears any suspicion."""
         health.last_sign_s = time_s
+        health.n_signs += 1
         health.n_failed_direct = 0
         health.n_failed_indirect = 0
         health.process = ""
@@ -381,8 +383,9 @@ class FailureDetector:
         if not self._is_starting(health.address):
             return False
         is_brief = silence_s < self.policy.unreachable_s
-        has_nanny_report = bool(health.process)
-        if not has_nanny_report:
+        # Dask closes a nanny whose new worker is slow to start, and then it no longer replies.
+        is_nanny_closing = health.n_signs <= 1 and health.process == "unknown"
+        if not health.process or is_nanny_closing:
             return is_brief
         is_busy = health.process in ("running", "swapping")
         # The task of someone else may keep it busy for hours.

@@ -80,8 +80,12 @@ def test_nothing_is_left_behind(threaded, tmp_path, monkeypatch, name):
         monitor = threaded.cluster.scheduler.plugins.get("dml-fault-monitor")
         return monitor is None or not (monitor._runs or len(monitor._helpers._tasks) > 1)
 
+    def is_guarded():
+        return hasattr(signal.getsignal(signal.SIGINT), "dml_guards")
+
     def describe_all():
         wait_until(is_idle, "the monitor has told the workers")
+        wait_until(lambda: not any(threaded.run(is_guarded).values()), "the guard has ended")
         return describe(), threaded.run(describe)
 
     monkeypatch.setattr(entry_points, "fit_here", fit_here)

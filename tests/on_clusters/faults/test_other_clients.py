@@ -192,9 +192,17 @@ def test_workers_ignore_ctrl_c_only_during_a_call_and_their_programs_never():
         code = "import signal; print(signal.getsignal(2) is signal.default_int_handler)"
         return subprocess.check_output([sys.executable, "-c", code], text=True)
 
+    def heeds_it_soon():
+        for _ in range(100):
+            if not hasattr(signal.getsignal(signal.SIGINT), "dml_guards"):
+                return True
+            time.sleep(0.1)
+        return False
+
     with open_cluster() as (client, other):
         before = list_handlers()
         with dml.supervise():
             wait_until(lambda: list_handlers().isdisjoint(before), "workers ignore Ctrl-C")
             assert other.submit(run_program).result() == "True\n"
+        assert client.submit(heeds_it_soon).result()  # Waiting for Dask is no call of ours.
         wait_until(lambda: list_handlers() == before, "they heed it", deadline_s=10.0)
