@@ -15,12 +15,13 @@ from dask_dml.cluster._nearest_centers import AssignmentArrays, PreparedCenters
 from dask_dml.ensemble._bagging import CellFormat, ImpuritySettings, SparseHistograms
 from dask_dml.ensemble._binning import BinLayout, Binner
 from dask_dml.ensemble._block_state import BlockArrays, Partition
-from dask_dml.ensemble._gradients import Derivatives, SplitSettings
+from dask_dml.ensemble._gradients import Derivatives, GradientStore, SplitSettings
 from dask_dml.ensemble._grower import FlatTrees, Growth, NodeTable, Splits, TreeParameters
 from dask_dml.ensemble._predictor import MoveTable, TreeArrays
-from dask_dml.ensemble._quantization import GradientStats, Integers
+from dask_dml.ensemble._quantization import Integers
 from dask_dml.ensemble._shap import FeaturePaths
 from dask_dml.ensemble._small_trees import GrowTrees
+from dask_dml.ensemble._thresholds import BinSettings, Distribution
 from dask_dml.linear_model._objective.local_steps import StepTotals, Visits
 from dask_dml.linear_model._objective.sparse_steps import GainRule
 from dask_dml.linear_model._objective.step_rule import StepRule
@@ -234,25 +235,14 @@ N_EXPONENTS: int
 EXPONENT_BIAS: int
 MAX_HESSIAN_BITS: int
 
-def store_gradients(
-    derivatives: Derivatives,
-    weight: Array,
-    is_drawn: NDArray[np.bool_],
-    start: int,
-    contributions: NDArray[np.int32],
-    stats: GradientStats,
+def store_gradients(derivatives: Derivatives, start: int, store: GradientStore) -> None: ...
+def compute_gradients(
+    loss: CompiledLoss, raw_predictions: Array, target: NDArray[Any], store: GradientStore
 ) -> None: ...
 def quantize_gradients(
     contributions: NDArray[np.int32], first: int, seed: int, scales: NDArray[Any]
 ) -> None: ...
 def count_exponents(bits: NDArray[np.int32], counts: NDArray[np.int64]) -> None: ...
-def add_losses(
-    loss: Array,
-    weight: Array,
-    is_validation: NDArray[np.bool_],
-    loss_sums: Array,
-    weight_sums: Array,
-) -> None: ...
 
 # trees/partition.cpp
 
@@ -361,11 +351,28 @@ def find_purest_splits(
     settings: ImpuritySettings,
 ) -> bool: ...
 
+# trees/thresholds.cpp
+
+UNSPLITTABLE: int
+
+def count_distinct(column: Array, n_rows: int, values: Array, counts: NDArray[np.int64]) -> int: ...
+def divide_distribution(
+    feature: Distribution, settings: BinSettings, ends: NDArray[np.int64], thresholds: Array
+) -> int: ...
+def learn_thresholds(
+    values: NDArray[Any],
+    starts: NDArray[np.int64],
+    settings: BinSettings,
+    thresholds: Array,
+    lengths: NDArray[np.int64],
+) -> None: ...
+
 # trees/bins.cpp
 
 NARROW_BINS: int
 
-def map_to_bins(X: Array, binner: Binner, bins: NDArray[np.uint8]) -> None: ...
+def copy_columns(rows: NDArray[Any], first_column: int, columns: NDArray[Any]) -> None: ...
+def map_to_bins(X: NDArray[Any], binner: Binner, bins: NDArray[np.uint8]) -> None: ...
 def map_stored_values_to_bins(
     values: Array, features: NDArray[np.int64], binner: Binner, bins: NDArray[np.uint8]
 ) -> None: ...

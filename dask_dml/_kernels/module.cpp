@@ -42,6 +42,7 @@ void bind_small_trees(Module& module);
 void bind_bootstrap(Module& module);
 void bind_sparse_histograms(Module& module);
 void bind_impurity(Module& module);
+void bind_thresholds(Module& module);
 void bind_bins(Module& module);
 void bind_predictions(Module& module);
 void bind_shapley(Module& module);
@@ -123,6 +124,7 @@ void fill_module(Module& module) {
     bind_bootstrap(module);
     bind_sparse_histograms(module);
     bind_impurity(module);
+    bind_thresholds(module);
     bind_bins(module);
     bind_predictions(module);
     bind_shapley(module);

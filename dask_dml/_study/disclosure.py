@@ -25,7 +25,7 @@ from dask_dml._study.exit import Exit, Topic, fingerprint
 from dask_dml._utils.hashing import hash_value
 from dask_dml._utils.objects import shorten_list
 from dask_dml._utils.typing import Array
-from dask_dml.ensemble._binning import count_distinct, list_columns
+from dask_dml.ensemble._thresholds import count_distinct, list_columns
 from dask_dml.errors import IncompatibleError
 
 # How many rows have each value, where None stands for NaN. It is None if there are many values.
@@ -38,10 +38,10 @@ _MIN_SITES = 3
 
 def count_values(values: Array, n_rows: int, min_rows: int) -> ValueCounts:
     """Count a column's values, unless they are too many for `is_rare`. Zeros may be omitted."""
-    distinct, counts, _ = count_distinct(values, n_rows)
+    distinct, counts = count_distinct(values, n_rows)
     if len(distinct) > min_rows:
         return None
-    pairs = zip((distinct + 0.0).tolist(), counts.tolist(), strict=True)
+    pairs = zip(distinct.tolist(), counts.tolist(), strict=True)
     return +Counter({**dict(pairs), None: n_rows - int(counts.sum())})
 
 
@@ -70,8 +70,8 @@ class CountValues(Query[Any]):
     def __call__(self, block: Block) -> list[ValueCounts]:
         X = block.X.to_csr() if isinstance(block.X, CategoricalBlock) else block.X
         is_numeric = block.y.ndim == 1 and block.y.dtype.kind in "biuf"
-        columns = [*list_columns(X).values(), block.y if is_numeric else np.empty(0)]
-        return [count_values(each.astype(float), X.shape[0], self.min_rows) for each in columns]
+        columns = [*list_columns(X), block.y if is_numeric else np.empty(0)]
+        return [count_values(each, X.shape[0], self.min_rows) for each in columns]
 
 
 class StoreSecrets(NamedTuple):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
@@ -44,11 +44,12 @@ from dask_dml._partitions.collections.chunking import MIN_PARTS, choose_part_byt
 from dask_dml._partitions.collections.compute import snapshot_function
 from dask_dml._partitions.values.targets import TargetKind, check_offset
 from dask_dml._runtime.party_sums import KEPT, PartySums
-from dask_dml._utils.arrays import mark_run_starts, weights_or_ones
+from dask_dml._utils.arrays import weights_or_ones
 from dask_dml._utils.batches import batch_slices, even_edges
 from dask_dml._utils.resources import n_cores
 from dask_dml._utils.serialization import check_arrays, get_fields, require
 from dask_dml._utils.typing import Array
+from dask_dml.ensemble._thresholds import BinSettings, learn_thresholds
 from dask_dml.errors import DataError
 
 _Mask = NDArray[np.bool_]
@@ -57,17 +58,10 @@ _Mask = NDArray[np.bool_]
 _SAMPLE_ROWS = 200_000
 _SAMPLE_BYTES = 256_000_000
 _MIN_SPARSE_SAMPLE_ROWS = 50_000
-_THREADED_ROWS = 10_000
 # A warm start warns about a feature if more than this fraction of its bins would be new.
 _NEW_BINS_FRACTION = 0.2
 _MAX_CATEGORIES = 65_535
 _WORD_BITS = 64
-# More than the rounding error of a sum of fractions of bins, and less than the fraction of a row.
-_BIN_ROUNDING = 1e-7
-# If a feature is zero in this fraction of the samples, each of its other bins gets at least this
-# many samples. Otherwise, most bins of a vocabulary would hold a single document.
-_SPARSE_FRACTION = 0.9
-_SPARSE_BIN_SAMPLES = 3
 # At most this many rows and values are binned at a time, so that they stay in the CPU cache.
 _PIECE_ROWS = 2048
 _PIECE_VALUES = 2**17
@@ -205,12 +199,14 @@ def check_sparse(X: BlockMatrix) -> Any:
 
 
 def _as_sample(X: BlockMatrix) -> Any:
-    """Convert rows to a dense float array, unless they are sparse.
+    """Convert rows to a dense float array, unless they are sparse."""
+    return X if is_csr(X) else _as_kernel_floats(X)
 
-    Dense float32 input is not converted to float64, because it takes half as long to send and sort.
-    """
-    is_ready = is_csr(X) or (isinstance(X, np.ndarray) and X.dtype == np.float32)
-    return X if is_ready else as_floats(X)
+
+def _as_kernel_floats(X: BlockMatrix) -> NDArray[Any]:
+    """Like `as_floats`, but keep float32, which takes half as long to copy, send and sort."""
+    is_float32 = isinstance(X, np.ndarray) and X.dtype == np.float32
+    return np.ascontiguousarray(X) if is_float32 else as_floats(X)
 
 
 def as_floats(X: BlockMatrix) -> Array:
@@ -308,9 +304,10 @@ class Binner:
         ``categories`` has the indices of the categorical features, and ``sample.categories`` their
         values, each of which gets a bin. Raises DataError if a feature has too many of them.
         """
-        thresholds = _learn_numeric_thresholds(
-            sample, max_bins, min_samples_leaf, equal_width_fraction
-        )
+        n_drawn = sample.rows.shape[0]
+        min_samples = scale_to_sample(min_samples_leaf, n_drawn, sample.n_rows)
+        settings = BinSettings(n_drawn, max_bins, min_samples, equal_width_fraction)
+        thresholds = learn_thresholds(sample.rows, settings)
         for column, values in zip(categories, sample.categories, strict=True):
             thresholds[column] = values[~np.isnan(values)] + 0.0  # This turns -0.0 into 0.0.
         return cls.from_thresholds(thresholds, categories, names)
@@ -453,7 +450,7 @@ class Binner:
         batch_size = min(_PIECE_ROWS, max(_PIECE_VALUES // X.shape[1], 1))
 
         def fill(batch: slice) -> None:
-            _kernels.map_to_bins(as_floats(X[batch]), self, bins[batch])
+            _kernels.map_to_bins(_as_kernel_floats(X[batch]), self, bins[batch])
 
         batches = batch_slices(len(bins), batch_size)
         if min(n_threads, len(batches)) > 1:
@@ -624,142 +621,6 @@ class BinnedSummaryQuery(DataSummaryQuery):
         plain = block._replace(X=X, sample_weight=weight)
         # A bare `super()` does not work in a dataclass with slots.
         return DataSummaryQuery.__call__(self, plain)
-
-
-def _learn_numeric_thresholds(
-    sample: BinningSample, max_bins: int, min_samples_leaf: int, equal_width_fraction: float
-) -> dict[int, Array]:
-    """Return the bin thresholds of each column that a tree could split."""
-    n_drawn = sample.rows.shape[0]
-    min_samples = scale_to_sample(min_samples_leaf, n_drawn, sample.n_rows)
-    values_by_column = list_columns(sample.rows, min_samples)
-    compute_thresholds = partial(
-        _compute_bin_thresholds,
-        n_rows=n_drawn,
-        max_bins=max_bins,
-        min_samples=min_samples,
-        equal_width_fraction=equal_width_fraction,
-    )
-    # For short columns, threads would spend their time waiting for the GIL.
-    if n_drawn >= _THREADED_ROWS and not is_csr(sample.rows):
-        with ThreadPoolExecutor(n_cores()) as pool:
-            results = list(pool.map(compute_thresholds, values_by_column.values()))
-    else:
-        results = [compute_thresholds(values) for values in values_by_column.values()]
-    pairs = zip(values_by_column, results, strict=True)
-    return {column: thresholds for column, thresholds in pairs if thresholds is not None}
-
-
-def list_columns(rows: Any, min_samples: int = 0) -> dict[int, Array]:
-    """Return the values of each column. Of sparse rows, return only the stored values.
-
-    Sparse columns with fewer than ``min_samples`` of those are left out.
-    """
-    if not is_csr(rows):
-        return dict(enumerate(rows.T))
-    by_columns = rows.tocsc()
-    starts = by_columns.indptr
-    used = np.flatnonzero(np.diff(by_columns.indptr) >= min_samples)
-    return {c: by_columns.data[starts[c] : starts[c + 1]] for c in used.tolist()}
-
-
-def _compute_bin_thresholds(
-    values: Array, n_rows: int, max_bins: int, min_samples: int, equal_width_fraction: float
-) -> Array | None:
-    """Return thresholds that divide a feature's values into at most ``max_bins`` bins.
-
-    ``values`` may lack some zeros of its ``n_rows`` samples. See `choose_bin_ends` for None.
-    """
-    distinct, counts, n_zeros = count_distinct(values, n_rows)
-    by_width = partial(_divide_by_width, distinct, equal_width_fraction)
-    ends = choose_bin_ends(counts, n_rows, n_zeros, max_bins, min_samples, by_width)
-    return None if ends is None else compute_midpoints(distinct, ends)
-
-
-def choose_bin_ends(
-    counts: NDArray[np.intp],
-    n_rows: int,
-    n_zeros: int,
-    max_bins: int,
-    min_samples: int,
-    by_width: Callable[[int], NDArray[np.intp]] = lambda _: np.empty(0, np.intp),
-) -> NDArray[np.intp] | None:
-    """Return the index of the last value of each bin, given the counts of the sorted values.
-
-    A very frequent value counts as exactly one full bin, so that the remaining bins are distributed
-    evenly over the other values. ``by_width`` may place some of the thresholds, given their number.
-    Returns None if no split could put ``min_samples`` samples on each side.
-    """
-    n_missing = n_rows - counts.sum()
-    if n_rows - counts.max(initial=n_missing) < min_samples:
-        return None
-    if n_zeros >= _SPARSE_FRACTION * n_rows:
-        # A mostly zero feature gets fewer bins, in line with its number of other values.
-        max_bins = min(max_bins, 3 + (n_rows - n_zeros) // _SPARSE_BIN_SAMPLES)
-    if len(counts) <= max_bins:
-        return np.arange(len(counts) - 1)
-    evenly_spaced = by_width(max_bins)
-    return np.union1d(_divide_by_frequency(counts, max_bins - len(evenly_spaced)), evenly_spaced)
-
-
-def compute_midpoints(distinct: Array, last_of_bin: NDArray[np.intp]) -> Array:
-    """Return a finite threshold between each bin's last value and the next distinct value."""
-    below = distinct[last_of_bin]
-    above = distinct[last_of_bin + 1]
-    has_infinity = len(distinct) > 0 and np.isinf(distinct[[0, -1]]).any()
-    if has_infinity:
-        # `nan_to_num` also turns infinite midpoints into the most extreme finite floats.
-        with np.errstate(invalid="ignore"):  # The midpoint of -inf and inf is NaN.
-            return np.unique(np.nan_to_num(0.5 * below + 0.5 * above))
-    return np.asarray(0.5 * below + 0.5 * above)
-
-
-def count_distinct(values: Array, n_rows: int) -> tuple[Array, NDArray[np.intp], int]:
-    """Return a feature's sorted distinct values without NaN, the count of each, and that of 0.
-
-    The feature has ``n_rows`` samples, of which ``values`` may omit some zeros.
-    """
-    n_zeros = n_rows - int(np.count_nonzero(values))
-    if len(values) < n_rows:  # One zero stands in for those that a sparse column does not store.
-        values = np.append(values, values.dtype.type(0))
-    ordered = np.sort(values)
-    n_present = int(np.searchsorted(ordered, np.nan))  # NaN sorts last.
-    ordered = ordered[:n_present]
-    firsts = np.flatnonzero(mark_run_starts(ordered))
-    # We use float64, because a threshold may have to lie between two adjacent float32 values.
-    distinct = ordered[firsts].astype(np.float64)
-    counts = np.diff(firsts, append=n_present)
-    counts[distinct == 0.0] = n_zeros
-    return distinct, counts, n_zeros
-
-
-def _divide_by_width(distinct: Array, fraction: float, n_bins: int) -> NDArray[np.intp]:
-    """Space a fraction of the thresholds evenly; return the index of the last value below each."""
-    n_thresholds = int(fraction * n_bins)
-    finite = distinct[np.isfinite(distinct)]
-    steps = np.arange(1, n_thresholds + 1) / (n_thresholds + 1)
-    grid = (1.0 - steps) * finite[0] + steps * finite[-1]
-    last_below = np.searchsorted(distinct, grid) - 1
-    # Each threshold needs a value on either side.
-    return np.asarray(np.clip(last_below, 0, len(distinct) - 2))
-
-
-def _divide_by_frequency(counts: NDArray[np.intp], n_bins: int) -> NDArray[np.intp]:
-    """Group sorted distinct values, given the count of each, into bins of about equal size.
-
-    Returns the indices of the values after which a new bin begins.
-    """
-    top_counts = np.sort(counts)[::-1][:n_bins]
-    # Entry k of these three arrays assumes that the k most frequent values get a bin each.
-    n_samples_left = counts.sum() - np.cumsum(top_counts) + top_counts
-    n_bins_left = np.arange(n_bins, 0, -1)
-    samples_per_bin = n_samples_left / n_bins_left
-    # The first value that fits into a bin comes after all those that would overfill one.
-    n_frequent = np.argmax(top_counts <= samples_per_bin)
-    # Each value takes up a fraction of a bin, and belongs to the bin that its middle falls into.
-    fractions = np.minimum(counts / samples_per_bin[n_frequent], 1.0)
-    bin_of_value = np.floor(np.cumsum(fractions) - 0.5 * fractions + _BIN_ROUNDING)
-    return np.flatnonzero(np.diff(bin_of_value))
 
 
 def _pad_thresholds(thresholds: Array) -> Array:

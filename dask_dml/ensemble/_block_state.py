@@ -34,6 +34,7 @@ from dask_dml._utils.typing import Array
 from dask_dml.ensemble._binning import BinLayout, split_offset
 from dask_dml.ensemble._grower import GrownTrees, Splits
 from dask_dml.ensemble._predictor import Trees
+from dask_dml.ensemble._thresholds import copy_columns
 
 BLOCK_STATE = "rows"
 BINS_AND_STATE: frozenset[str] = frozenset({"X", "kept"})
@@ -375,7 +376,7 @@ class TreeBlockState(PagedState):
         is_small = self.samples.n_total * bins.shape[1] <= _MAX_COPY_BYTES
         has_column_copy = is_small and not self.has_fit_evicted
         by_rows = np.ascontiguousarray(bins, np.uint8)
-        by_columns = np.ascontiguousarray(by_rows.T) if has_column_copy else None
+        by_columns = copy_columns(by_rows, slice(None)) if has_column_copy else None
         self._dense = DenseBins(by_rows, by_columns)
 
     def _swap_attributes(self, swap: Swap) -> None:

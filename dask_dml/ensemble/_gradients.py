@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from dask_dml import _kernels
 from dask_dml._engine.sums import Payload, add_all
-from dask_dml._numerics.loss.compiled import make_loss_evaluator
+from dask_dml._numerics.loss.compiled import compiled_loss
 from dask_dml._numerics.loss.losses import Loss
 from dask_dml._numerics.matrix.operations import BlockMatrix
 from dask_dml._numerics.matrix.sampling import is_sampled
@@ -28,7 +28,7 @@ from dask_dml.errors import DataError
 if TYPE_CHECKING:  # Workers import scikit-learn only if a scorer is used.
     from dask_dml.ensemble._early_stopping import BlockScorer
 
-# Losses are computed in batches of this many values, so that they stay in the CPU cache.
+# Losses in Python are computed in batches of this many values, so that they stay in the CPU cache.
 _PIECE_VALUES = 32_768
 _MIN_PIECE_ROWS = 1024
 # The size of a typical gradient is this quantile of the sizes of all samples.
@@ -61,8 +61,9 @@ class SplitSettings(NamedTuple):
 
 
 class Derivatives(NamedTuple):
-    """The derivatives of the loss for m samples and K outputs; each has shape (K, m)."""
+    """The loss of m samples, and its derivatives for K outputs, each of shape (K, m)."""
 
+    loss: Array
     gradient: Array
     hessian: Array
     # If outputs are coupled, as in softmax, the true hessian diagonal is `hessian - coupling**2`.
@@ -70,11 +71,23 @@ class Derivatives(NamedTuple):
     coupling: Array
 
 
+class GradientStore(NamedTuple):
+    """Where the kernels put the weighted derivatives of a block's samples, and their sums."""
+
+    weight: Array  # empty if the samples are unweighted
+    is_drawn: NDArray[np.bool_]  # which samples the trees are trained on
+    is_validation: NDArray[np.bool_]
+    contributions: NDArray[np.int32]  # see `_kernels/trees/gradients.h`
+    stats: GradientStats
+    # Both have two entries: the sum over the training set, then over the validation set.
+    loss_sums: Array
+    weight_sums: Array
+
+
 @dataclass(frozen=True)
 class BoostingSums(Payload):
-    """The loss of the current ensemble, and statistics of its gradients; see `store_gradients`."""
+    """The loss of the current ensemble, and statistics of its gradients; see `GradientStore`."""
 
-    # Both arrays have two entries: the sum over the training set, then over the validation set.
     loss: Array
     weight: Array
     gradient_stats: Array  # one row per field of `GradientStats`, and one column per tree
@@ -192,36 +205,20 @@ class BoostingBlockState(TreeBlockState):
     ) -> BoostingSums:
         """Store the gradients and hessians of the drawn samples, and sum up the losses of all."""
         samples = self.samples
-        n_trees, n_rows = self.raw_predictions.shape
-        loss_sums = np.zeros(2)  # of the training set and the validation set
-        weight_sums = np.zeros(2)
-        stats = np.zeros((len(GradientStats._fields), n_trees))
-        evaluate = make_loss_evaluator(objective.loss, self.buffer_pool.empty)
-        batch_rows = max(_PIECE_VALUES // n_trees, _MIN_PIECE_ROWS)
-        for batch in batch_slices(n_rows, batch_rows):
-            terms = evaluate(self.raw_predictions[:, batch].T, samples.target[batch], _WITH_HESSIAN)
-            weight = np.empty(0) if samples.weight is None else samples.weight[batch]
-            derivatives = Derivatives(
-                gradient=_transpose_for_kernel(terms.gradient),
-                hessian=_transpose_for_kernel(terms.hessian),
-                coupling=_transpose_for_kernel(terms.coupling),
-            )
-            _kernels.store_gradients(
-                derivatives,
-                weight=weight,
-                is_drawn=is_drawn[batch],
-                start=batch.start,
-                contributions=self._contributions,
-                # The fields are views, so the kernel updates `stats`.
-                stats=GradientStats(*stats),
-            )
-            _kernels.add_losses(
-                terms.loss,
-                weight=weight,
-                is_validation=samples.is_validation[batch],
-                loss_sums=loss_sums,
-                weight_sums=weight_sums,
-            )
+        store = GradientStore(
+            weight=np.empty(0) if samples.weight is None else np.ascontiguousarray(samples.weight),
+            is_drawn=is_drawn,
+            is_validation=samples.is_validation,
+            contributions=self._contributions,
+            stats=GradientStats(*np.zeros((len(GradientStats._fields), len(objective.baseline)))),
+            loss_sums=np.zeros(2),
+            weight_sums=np.zeros(2),
+        )
+        if (loss := compiled_loss(objective.loss)) is None:
+            self._evaluate_in_python(objective.loss, store)
+        else:
+            target = np.ascontiguousarray(samples.target)
+            _kernels.compute_gradients(loss, self.raw_predictions, target, store)
 
         scorer = objective.scorer
         if objective.loss.link == "logit":
@@ -230,12 +227,25 @@ class BoostingBlockState(TreeBlockState):
             magnitudes = _count_magnitudes(self._contributions[0])
         scores = None if scorer is None else scorer.summarize(samples, self.raw_predictions)
         return BoostingSums(
-            loss=loss_sums,
-            weight=weight_sums,
-            gradient_stats=np.array(GradientStats(*stats).coarsen()),
+            loss=store.loss_sums,
+            weight=store.weight_sums,
+            gradient_stats=np.array(store.stats.coarsen()),
             magnitudes=magnitudes,
             scores=scores,
         )
+
+    def _evaluate_in_python(self, loss: Loss, store: GradientStore) -> None:
+        n_trees, n_rows = self.raw_predictions.shape
+        for batch in batch_slices(n_rows, max(_PIECE_VALUES // n_trees, _MIN_PIECE_ROWS)):
+            raw_predictions = self.raw_predictions[:, batch].T
+            terms = loss.evaluate(raw_predictions, self.samples.target[batch], _WITH_HESSIAN)
+            derivatives = Derivatives(
+                loss=terms.loss,
+                gradient=_transpose_for_kernel(terms.gradient),
+                hessian=_transpose_for_kernel(terms.hessian),
+                coupling=_transpose_for_kernel(terms.coupling),
+            )
+            _kernels.store_gradients(derivatives, batch.start, store)
 
     @cached_property
     def _weight_magnitudes(self) -> NDArray[np.int64]:

@@ -23,15 +23,8 @@ from dask_dml._engine.phases import Phase, TargetResult
 from dask_dml._engine.query import Block, Query
 from dask_dml._numerics.matrix.operations import BlockMatrix, Csr, take_rows
 from dask_dml._utils.typing import Array
-from dask_dml.ensemble._binning import (
-    SampleRows,
-    check_sparse,
-    choose_bin_ends,
-    compute_midpoints,
-    count_distinct,
-    list_columns,
-    scale_to_sample,
-)
+from dask_dml.ensemble._binning import SampleRows, check_sparse, scale_to_sample
+from dask_dml.ensemble._thresholds import BinSettings, Distribution, count_distinct, list_columns
 
 Keys = NDArray[np.uint64]
 
@@ -64,7 +57,7 @@ class _Question(NamedTuple):
 
     def answer(self, values: Array, n_rows: int) -> Csr:
         """Return the counts, with a row for each range. ``values`` may omit zeros."""
-        distinct, counts, _ = count_distinct(values, n_rows)
+        distinct, counts = count_distinct(values, n_rows)
         keys = _to_keys(distinct)
         ranges = np.maximum(np.searchsorted(self.starts, keys, side="right") - 1, 0)
         digits = (keys - self.starts[ranges]) >> self.shifts[ranges]
@@ -132,7 +125,7 @@ class _Count(Phase):
             asked = {column: each for column, each in self.questions.items() if each.role == role}
             columns = check_sparse(X)[:, [question.position for question in asked.values()]]
             rows = take_rows(columns, np.flatnonzero(roles >= role))
-            for column, values in zip(asked, list_columns(rows).values(), strict=True):
+            for column, values in zip(asked, list_columns(rows), strict=True):
                 answers[column] = asked[column].answer(values, rows.shape[0])
         return answers
 
@@ -200,7 +193,7 @@ def count_thresholds(
                 needed = np.arange(len(ranges.counts))
                 edges: Array | None = _to_values(ranges.starts)
             else:
-                needed, edges = _bin_ranges(ranges, n_drawn, max_bins, min_samples)
+                needed, edges = _bin_ranges(ranges, BinSettings(n_drawn, max_bins, min_samples))
             ranges = ranges.choose(needed)
             if len(ranges.chosen):
                 unfinished[column] = ranges
@@ -209,16 +202,12 @@ def count_thresholds(
     return thresholds
 
 
-def _bin_ranges(
-    ranges: _Ranges, n_rows: int, max_bins: int, min_samples: int
-) -> tuple[NDArray[np.intp], Array | None]:
+def _bin_ranges(ranges: _Ranges, settings: BinSettings) -> tuple[NDArray[np.intp], Array | None]:
     """Return the ranges on which the thresholds depend, and these if all of those are values."""
-    counts = ranges.counts
-    n_zeros = int(counts[ranges.starts == _KEY_OF_ZERO].sum())
-    ends = choose_bin_ends(counts, n_rows, n_zeros, max_bins, min_samples)
-    fullest = np.argsort(counts)[-1:]
-    if ends is None:  # That may change once the fullest range is divided.
+    fullest = np.argsort(ranges.counts)[-1:]
+    # The lowest range may begin at the key of a NaN, as long as it is wide.
+    bins = Distribution(_to_values(ranges.starts), ranges.counts).divide(settings)
+    if bins is None:  # That may change once the fullest range is divided.
         return fullest, None
-    with np.errstate(invalid="ignore"):  # A wide range may begin at the key of a NaN.
-        thresholds = compute_midpoints(_to_values(ranges.starts), ends)
+    ends, thresholds = bins
     return (np.append(ends, ends + 1) if len(ends) else fullest), thresholds

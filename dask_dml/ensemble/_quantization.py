@@ -49,7 +49,7 @@ class GradientStats(NamedTuple):
     max_hessian: Any
     total_gradient: Any  # sum of the absolute values
     total_hessian: Any
-    max_hessian_fraction: Any  # largest fractional part, which is 0 if all hessians are integers
+    has_fractional_hessian: Any  # 0 if all hessians are integers, and otherwise 1
     signed_gradient: Any  # sum of the gradients with their signs
 
     def merge(self, other: Self) -> GradientStats:
@@ -59,7 +59,7 @@ class GradientStats(NamedTuple):
             max_hessian=np.maximum(self.max_hessian, other.max_hessian),
             total_gradient=self.total_gradient + other.total_gradient,
             total_hessian=self.total_hessian + other.total_hessian,
-            max_hessian_fraction=np.maximum(self.max_hessian_fraction, other.max_hessian_fraction),
+            has_fractional_hessian=np.maximum(self.has_fractional_hessian, other.has_fractional_hessian),
             signed_gradient=self.signed_gradient + other.signed_gradient,
         )
 
@@ -68,11 +68,7 @@ class GradientStats(NamedTuple):
         max_gradient, max_hessian = _keep_leading_ones(
             np.array([self.max_gradient, self.max_hessian])
         )
-        return self._replace(
-            max_gradient=max_gradient,
-            max_hessian=max_hessian,
-            max_hessian_fraction=np.ceil(self.max_hessian_fraction),
-        )
+        return self._replace(max_gradient=max_gradient, max_hessian=max_hessian)
 
 
 def _keep_leading_ones(values: NDArray[np.float64]) -> NDArray[np.float64]:
@@ -128,13 +124,13 @@ class GradientScale(NamedTuple):
 
     @classmethod
     def choose(cls, stats: GradientStats, dtype: np.dtype[Any]) -> Self:
-        """Choose the scale for one tree from the statistics that `store_gradients` collects.
+        """Choose the scale for one tree from the statistics that a `GradientStore` collects.
 
         ``dtype`` is the integer type of the histograms.
         """
         sum_bits = np.iinfo(dtype).bits - 1
         are_hessians_small_integers = (
-            stats.max_hessian_fraction == 0.0
+            not stats.has_fractional_hessian
             and stats.max_hessian < 2**_HESSIAN_BITS
             and stats.total_hessian < 2**sum_bits
         )

@@ -4,8 +4,13 @@
 
 #include <algorithm>
 #include <climits>
+#include <numeric>
 
 #include "trees/bits.h"
+
+#ifdef __AVX2__
+#include <immintrin.h>
+#endif
 
 namespace dml {
 namespace {
@@ -30,9 +35,11 @@ void init_sample_indices(View<const bool, 2> is_drawn, const Partition& partitio
     for (Index tree = 0; tree < partition.n_trees(); tree++) {
         const View<const bool> drawn = is_drawn[is_shared ? 0 : tree];
         const View<int32_t> rows = partition.sample_indices[tree];
-        Index left = 0;
+        const bool are_all_drawn = n_samples == 0 || !std::memchr(drawn.bytes(), 0, n_samples);
+        Index left = are_all_drawn ? n_samples : 0;
         Index right = n_samples - 1;
-        for (Index i = 0; i < n_samples; i++) {
+        std::iota(rows.begin(), rows.begin() + left, 0);
+        for (Index i = left; i < n_samples; i++) {
             const bool is_in_bag = drawn[i];
             rows[left] = i;
             rows[right] = i;
@@ -46,12 +53,60 @@ void init_sample_indices(View<const bool, 2> is_drawn, const Partition& partitio
     }
 }
 
+#ifdef __AVX2__
+
+constexpr Index MASK_LANES = 8;
+
+// For each mask, the numbers of the lanes whose bits are set, one in each byte.
+constexpr auto LANES_OF_MASK = [] {
+    std::array<uint64_t, 1 << MASK_LANES> table = {};
+    for (size_t mask = 0; mask < table.size(); mask++) {
+        for (int lane = MASK_LANES - 1; lane >= 0; lane--) {
+            if ((mask >> lane) & 1) {
+                table[mask] = (table[mask] << CHAR_BIT) | lane;
+            }
+        }
+    }
+    return table;
+}();
+
+// Append the lanes that a mask selects to a list, and overwrite the items of the other lanes too.
+ALWAYS_INLINE void compress(__m256i rows, uint8_t mask, View<int32_t> list, Index& length) {
+    const __m256i lanes = _mm256_cvtepu8_epi32(_mm_cvtsi64_si128(LANES_OF_MASK[mask]));
+    const __m256i selected = _mm256_permutevar8x32_epi32(rows, lanes);
+    std::memcpy(list.slice(length, length + MASK_LANES).bytes(), &selected, sizeof selected);
+    length += __builtin_popcount(mask);
+}
+
+#endif
+
 // Move the samples that go left in front of the others, and return how many go left.
 template <class GoesLeft>
 Index partition_rows(View<int32_t> rows, View<int32_t> scratch, GoesLeft goes_left) {
     Index n_left = 0;
     Index n_right = 0;
-    for (const int32_t row : rows) {
+#ifdef __AVX2__
+    // The sides of many samples are found first, so that no store waits for a cache miss.
+    std::array<uint8_t, 64> masks;
+    while (rows.size() - n_left - n_right >= MASK_LANES) {
+        const View<int32_t> rest = rows.slice(n_left + n_right, rows.size());
+        const Index n_masks = std::min<Index>(rest.size() / MASK_LANES, masks.size());
+        for (Index k = 0; k < n_masks; k++) {
+            unsigned mask = 0;
+            for (Index lane = MASK_LANES - 1; lane >= 0; lane--) {
+                mask = 2 * mask + goes_left(rest[MASK_LANES * k + lane]);
+            }
+            masks[k] = mask;
+        }
+        for (Index k = 0; k < n_masks; k++) {
+            __m256i lanes;
+            std::memcpy(&lanes, &rest[MASK_LANES * k], sizeof lanes);
+            compress(lanes, masks[k], rows, n_left);
+            compress(lanes, ~masks[k], scratch, n_right);
+        }
+    }
+#endif
+    for (const int32_t row : rows.slice(n_left + n_right, rows.size())) {
         const Index is_left = goes_left(row);
         rows[n_left] = row;
         scratch[n_right] = row;
@@ -76,6 +131,23 @@ void split_node(
         set_span(partition, left, group, start, middle);
         set_span(partition, left + 1, group, middle, start + rows.size());
     }
+}
+
+// For every possible bin of a narrow feature, 1 if it goes left. So the bins need no check.
+using Sides = std::array<uint8_t, NARROW_BINS>;
+
+Sides list_sides(View<const uint64_t> bitset) {
+    constexpr uint64_t lowest_bits = 0x0101010101010101;
+    constexpr uint64_t diagonal_bits = 0x8040201008040201;
+    const View<const uint8_t> bytes = bitset.reinterpret<const uint8_t>();
+    Sides sides = {};
+    for (Index k = 0; k < std::min(bytes.size(), NARROW_BINS / CHAR_BIT); k++) {
+        // Byte b keeps only bit b. Adding 127 carries that to the highest bit of the byte.
+        const uint64_t isolated = (bytes[k] * lowest_bits) & diagonal_bits;
+        const uint64_t spread = ((isolated + 127 * lowest_bits) >> 7) & lowest_bits;
+        std::memcpy(&sides[CHAR_BIT * k], &spread, sizeof spread);
+    }
+    return sides;
 }
 
 // Expand a sparse feature into `bins`, which are then valid for the samples of one node.
@@ -179,12 +251,15 @@ void apply_splits(
             });
             continue;
         }
-        // With a bit for every possible byte, the bins need no check.
-        std::array<uint64_t, NARROW_BINS / WORD_BITS> words = {};
-        std::memcpy(words.data(), bitset.bytes(), std::min(n_bits, NARROW_BINS) / CHAR_BIT);
-        const View<const uint64_t> padded(words.data(), {NARROW_BINS / WORD_BITS});
-        split_node(block.partition, split, right_rows, [=](Index row) {
-            return has_bit(padded, column.get_bin<false>(row));
+        const Sides sides = list_sides(bitset);
+        if (column.row_stride == 1) {  // This saves a multiplication.
+            split_node(block.partition, split, right_rows, [&sides, column](Index row) {
+                return sides[column.bytes[row]];
+            });
+            continue;
+        }
+        split_node(block.partition, split, right_rows, [&sides, column](Index row) {
+            return sides[column.get_bin<false>(row)];
         });
     }
 }

@@ -9,9 +9,11 @@
 // Slots and bins are single bytes, so one SIMD instruction applies a move to many samples without
 // branching.
 #include <algorithm>
+#include <numeric>
 
 #include "core/buffer.h"
 #include "trees/fitted_trees.h"
+#include "trees/transpose.h"
 
 namespace dml {
 namespace {
@@ -113,15 +115,6 @@ void build_moves(TreeArrays trees, View<const Index> bitset_ends, MoveTable tabl
     }
 }
 
-// Copy samples to the first columns of `transposed`, so that the bins of a feature are contiguous.
-void transpose(View<const uint8_t, 2> samples, View<uint8_t, 2> transposed) {
-    for (Index i = 0; i < samples.shape(0); i++) {
-        for (Index k = 0; k < samples.shape(1); k++) {
-            transposed(k, i) = samples(i, k);
-        }
-    }
-}
-
 using Slots = std::array<uint8_t, BATCH_SIZE>;
 
 // Return the slot of each sample after the `moves`. `batch` has a row for each byte of a sample.
@@ -151,20 +144,34 @@ Slots apply_moves(View<Move> moves, View<const uint8_t, 2> batch, const BinLayou
     return slots;
 }
 
-// Return the leaf that a sample reaches from `node`.
-ALWAYS_INLINE Index walk_to_leaf(
-    const TreeArrays& trees,
+// Move each sample from its node to its leaf.
+//
+// All samples take one step at a time, so that their loads overlap, and no branch depends on the
+// depth of a leaf.
+void walk_to_leaves(
+    const TreeArrays trees,
     Tree tree,
-    Index node,
-    View<const uint8_t> sample,
-    const BinLayout& layout
+    View<const uint8_t, 2> samples,
+    const BinLayout layout,
+    View<Index> nodes
 ) {
-    while (!trees.is_leaf(node)) {
-        const Index bin = layout.get_bin(sample, trees.get_column(node, layout));
-        // The CPU would often mispredict a branch between the children.
-        node = trees.get_left_child(tree, node) + 1 - trees.goes_left(node, bin);
+    std::array<int32_t, BATCH_SIZE> walking;
+    Index n_walking = samples.shape(0);
+    std::iota(walking.begin(), walking.begin() + n_walking, 0);
+    while (n_walking > 0) {
+        Index n_kept = 0;
+        for (Index k = 0; k < n_walking; k++) {
+            walking[n_kept] = walking[k];
+            n_kept += !trees.is_leaf(nodes[walking[k]]);
+        }
+        n_walking = n_kept;
+        for (Index k = 0; k < n_walking; k++) {
+            const Index i = walking[k];
+            const Index node = nodes[i];
+            const Index bin = layout.get_bin(samples[i], trees.get_column(node, layout));
+            nodes[i] = trees.get_left_child(tree, node) + 1 - trees.goes_left(node, bin);
+        }
     }
-    return node;
 }
 
 // Add each sample's leaf value in every tree to `raw_predictions`, of shape (K, n).
@@ -191,7 +198,7 @@ void add_predictions(
         const View<const uint8_t, 2> batch = bins.slice(first, first + n);
         const bool uses_moves = n >= MIN_BATCH_SIZE;
         if (uses_moves) {
-            transpose(batch, transposed);
+            transpose<uint8_t>(batch, 0, transposed);
         }
         for (Index t = 0; t < trees.n_trees(); t++) {
             const Tree tree = trees.get_tree(t);
@@ -200,9 +207,11 @@ void add_predictions(
             const Slots slots =
                 uses_moves ? apply_moves(table.get_moves(t), transposed, layout) : Slots{};
             for (Index i = 0; i < n; i++) {
-                const Index node =
-                    uses_moves ? tree.checked_node(node_of_slot[slots[i]]) : tree.root;
-                leaves[i] = walk_to_leaf(trees, tree, node, batch[i], layout);
+                leaves[i] = uses_moves ? tree.checked_node(node_of_slot[slots[i]]) : tree.root;
+            }
+            const bool has_slot_for_each_leaf = tree.end - tree.root < 2 * MAX_SLOTS;
+            if (!uses_moves || !has_slot_for_each_leaf) {
+                walk_to_leaves(trees, tree, batch, layout, leaves);
             }
             for (Index v = 0; v < trees.values.shape(1); v++) {
                 const View<double> out = raw_predictions[output + v].slice(first, first + n);
