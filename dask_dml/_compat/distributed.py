@@ -639,6 +639,11 @@ def get_executing_keys(worker: Worker) -> set[Key]:
     return {task.key for task in worker.state.executing}
 
 
+def count_executing(worker: Worker) -> int:
+    """Like `get_executing_keys`, but only count the tasks, which is safe in any thread."""
+    return len(worker.state.executing)
+
+
 def get_task_key() -> Key | None:
     """Return the key of the task that this thread runs, if any."""
     return getattr(thread_state, "key", None)

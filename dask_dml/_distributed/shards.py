@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 from distributed import get_worker
 
-from dask_dml._distributed.threads import map_on_threads, stop_if_abandoned
-from dask_dml._engine.held_chunks import BlockRequest, get_store, stream_blocks
+from dask_dml._distributed.threads import count_free_threads, map_on_threads, stop_if_abandoned
+from dask_dml._engine.held_chunks import BlockRequest, find_open_states, get_store, stream_blocks
 from dask_dml._engine.query import A, Query, ShardResult, StaleBlockError
 from dask_dml._engine.sums import TreeSum
 
@@ -24,6 +24,8 @@ class ShardInputs(NamedTuple):
 def evaluate_on_threads(query: Query[A], inputs: ShardInputs) -> ShardResult[A]:
     """Evaluate a query on a shard, and add up the answers as far as `TreeSum` allows."""
     address = get_worker().address
+    if query.takes_open_states and (result := _evaluate_open_states(query, inputs)):
+        return result
     total: TreeSum[A] = TreeSum(inputs.n_blocks)
 
     def evaluate(requests: Mapping[int, BlockRequest]) -> ShardResult[A]:
@@ -45,6 +47,19 @@ def evaluate_on_threads(query: Query[A], inputs: ShardInputs) -> ShardResult[A]:
         blas=max(result.blas for result in results),
         cache_report=get_store(inputs.by_thread[0]).report,
     )
+
+
+def _evaluate_open_states(query: Query[A], inputs: ShardInputs) -> ShardResult[A] | None:
+    """Evaluate all blocks in one call, whose kernel uses the free threads, if they are open."""
+    requests = {number: request for part in inputs.by_thread for number, request in part.items()}
+    opened = find_open_states(requests, count_free_threads())
+    if opened is None:
+        return None
+    stop_if_abandoned()
+    with stream_blocks(requests, query.reads, query.label, stop_if_abandoned, opened) as blocks:
+        result = query.evaluate_shard(inputs.n_blocks, blocks, get_worker().address)
+    busy_s = result.busy_s * len(inputs.by_thread)  # as if each of these threads had reported
+    return replace(result, busy_s=busy_s, cache_report=get_store(requests).report)
 
 
 def evaluate_as_task(query: Query[A], inputs: ShardInputs) -> ShardResult[A] | None:

@@ -17,7 +17,13 @@ from typing import TypeVar
 
 from distributed import Reschedule, Worker, get_worker
 
-from dask_dml._compat.distributed import get_task_key, is_task_cancelled, task_pool, working_for
+from dask_dml._compat.distributed import (
+    count_executing,
+    get_task_key,
+    is_task_cancelled,
+    task_pool,
+    working_for,
+)
 from dask_dml._utils.context import set_within
 
 T = TypeVar("T")
@@ -37,6 +43,14 @@ def call_like_task(worker: Worker, abandoned: Event, function: Callable[[], R]) 
     """Call a function in a worker's thread as if it were a task, which ``abandoned`` cancels."""
     with working_for(worker, key=None), set_within(_is_abandoned, abandoned.is_set):
         return function()
+
+
+def count_free_threads() -> int:
+    """Return how many threads of this task's worker run no other task, including this one."""
+    worker = get_worker()
+    _, n_threads = task_pool(worker)
+    n_other_tasks = count_executing(worker) - (get_task_key() is not None)
+    return min(max(n_threads - n_other_tasks, 1), n_threads)
 
 
 def map_on_threads(function: Callable[[T], R], items: Sequence[T]) -> list[R]:

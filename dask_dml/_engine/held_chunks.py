@@ -247,6 +247,16 @@ class BlockRequest(NamedTuple):
             reads = list_needed_fields(reads, derived.steps)
         return Block(number, *self.read_rows(reads, loaded), kept)
 
+    def peek_state(self, number: int) -> PagedState | None:
+        """Return the state that the block's last step keeps, if the block is up to date."""
+        self.chunk.load = self.load or self.chunk.load
+        derived = self.chunk.derived.get(number)
+        n_steps = self.n_earlier_steps + len(self.steps)
+        if derived is None or not n_steps == len(derived.steps) == derived.n_applied:
+            return None
+        state = derived.states.get(n_steps - 1)
+        return state if isinstance(state, PagedState) and not state.is_paged else None
+
     def _run_steps(self, number: int, derived: _Derived, loaded: Fields) -> dict[str, object]:
         """Return the values of a block's steps. If one is lost, the stateless steps run again."""
         kept = _recall_values(derived)
@@ -280,6 +290,30 @@ def _recall_values(derived: _Derived) -> dict[str, object] | None:
     return kept
 
 
+class OpenStates(NamedTuple):
+    """The states of all blocks of a process, for a query that works on them without the blocks."""
+
+    numbers: tuple[int, ...]  # of the blocks, ascending
+    states: Sequence[Any]
+    n_threads: int  # how many the query may use
+
+
+def find_open_states(requests: Mapping[int, BlockRequest], n_threads: int) -> OpenStates | None:
+    """Return the states of some blocks, unless one is missing, or the memory has been short."""
+    numbers = tuple(sorted(requests))
+    states = [requests[number].peek_state(number) for number in numbers]
+    store = get_store(requests)
+    if None in states or store.has_evicted:
+        return None
+    store.require_room()
+    return OpenStates(numbers, states, n_threads)
+
+
+def get_open_states(blocks: Iterable[Block]) -> OpenStates | None:
+    """Return the states that come with a shard's blocks; see `Query.takes_open_states`."""
+    return blocks.open_states if isinstance(blocks, BlockStream) else None
+
+
 @dataclass(frozen=True)
 class BlockStream:
     """An iterable of blocks, each of which is opened when its turn comes."""
@@ -287,6 +321,7 @@ class BlockStream:
     requests: Mapping[int, BlockRequest]
     reads: Collection[str]
     between_blocks: Callable[[], None]
+    open_states: OpenStates | None = None
 
     def __iter__(self) -> Iterator[Block]:
         chunk = None
@@ -311,6 +346,7 @@ def stream_blocks(
     reads: Collection[str],
     label: str | None,
     check: Callable[[], None] = lambda: None,
+    open_states: OpenStates | None = None,
 ) -> Iterator[BlockStream]:
     """Yield one thread's blocks, which pass the gate one by one as blocks of the kind ``label``.
 
@@ -319,7 +355,7 @@ def stream_blocks(
     """
     store = get_store(requests)
     if label is None:
-        yield BlockStream(requests, reads, check)
+        yield BlockStream(requests, reads, check, open_states)
         return
     with (
         store.manager.take_turn((store.settings.token, label), check) as begin_block,
@@ -330,7 +366,7 @@ def stream_blocks(
             check()
             begin_block()
 
-        yield BlockStream(requests, reads, between_blocks)
+        yield BlockStream(requests, reads, between_blocks, open_states)
     store.manager.make_room()
 
 

@@ -14,7 +14,13 @@ from typing import TypeVar
 from uuid import uuid4
 
 from dask_dml._engine.executor import ChainQuery, Executor, RoundResult, check_aggregate
-from dask_dml._engine.held_chunks import BlockRequest, ChunkSpec, HeldChunk, stream_blocks
+from dask_dml._engine.held_chunks import (
+    BlockRequest,
+    ChunkSpec,
+    HeldChunk,
+    find_open_states,
+    stream_blocks,
+)
 from dask_dml._engine.query import Block, Query, Step, list_needed_blocks
 from dask_dml._engine.sums import Summable, TreeSum
 from dask_dml._faults.fault_events import FaultEvent
@@ -56,7 +62,8 @@ class LocalExecutor(Executor):
     ) -> None:
         self.source = source
         self._n_blocks = len(source.row_chunks)
-        self._n_threads = min(n_threads or n_cores(), self._n_blocks)
+        self._max_threads = n_threads or n_cores()
+        self._n_threads = min(self._max_threads, self._n_blocks)
         self._pool = ThreadPoolExecutor(self._n_threads, thread_name_prefix="dml-block")
         self._own_cache = FitCache(client=None, is_shared=False, is_single_pass=True)
         self._cache = cache or self._own_cache
@@ -90,7 +97,10 @@ class LocalExecutor(Executor):
         check_aggregate(query, self.source)
         self._load()
         watch = Stopwatch()
-        shards = self._cut_shards(query)
+        opened = None
+        if query.takes_open_states:
+            opened = find_open_states(dict(enumerate(self._requests)), self._max_threads)
+        shards = self._cut_shards(query) if opened is None else [opened.numbers]
         total: TreeSum[A] = TreeSum(self._n_blocks)
         # A lone block cannot wait for another, and its rounds may be too short to bear measuring.
         is_gated = self._n_blocks > 1 and not query.is_collective
@@ -98,7 +108,7 @@ class LocalExecutor(Executor):
 
         def run_shard(index: int) -> float:
             requests = {number: self._requests[number] for number in shards[index]}
-            with stream_blocks(requests, query.reads, label) as blocks:
+            with stream_blocks(requests, query.reads, label, open_states=opened) as blocks:
                 result = query.evaluate_shard(self._n_blocks, blocks, _WORKER)
                 total.update(result.nodes)
             return result.busy_s
@@ -108,7 +118,7 @@ class LocalExecutor(Executor):
         return RoundResult(
             total=query.finish(total.value),
             seconds=watch.seconds,
-            busy_s={_WORKER: busy_s / self._n_threads},
+            busy_s={_WORKER: busy_s / min(self._n_threads, len(shards))},
             nbytes=0,
             passes=query.share,
         )
@@ -116,8 +126,6 @@ class LocalExecutor(Executor):
     def _cut_shards(self, query: Query[A]) -> list[Sequence[int]]:
         """Divide the blocks that a query needs into shards."""
         blocks = list_needed_blocks(query, self._n_blocks) or range(self._n_blocks)
-        if query.needs_single_shard:
-            return [blocks]
         # Collective shards must all run at once, and each bulky shard has a large result.
         shards_per_thread = 1 if query.is_collective or query.is_bulky else _SHARDS_PER_THREAD
         n_shards = min(len(blocks), shards_per_thread * self._n_threads)

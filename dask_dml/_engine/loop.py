@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
@@ -200,11 +201,14 @@ def run_solver(
     emit(FitStarted(spec, summary, first_round=n_rounds))
 
     query_results: list[RoundResult[object]] = []  # of the queries of the current round
+    untold: deque[RoundResult[object]] = deque()
     while not state.reason:
         # 2. Ask the solver for a query, and sum its answers over all blocks.
-        driven.run_new_steps(state)
-        query = driven.ask(state)
-        query_results.append(executor.run_round(query, n_rounds))
+        if not untold:
+            driven.run_new_steps(state)
+            query = driven.ask(state)
+            untold.extend(_divide_into_rounds(query, executor.run_round(query, n_rounds)))
+        query_results.append(untold.popleft())
 
         # 3. Tell the solver the total. It may need more queries to complete the round.
         state = driven.tell(state, query, query_results[-1].total, n_rounds)
@@ -284,8 +288,23 @@ class _DrivenSolver(Generic[S]):
         return single_threaded_blas() if self._solver.uses_blas else nullcontext()
 
 
+def _divide_into_rounds(query: Query[Any], result: RoundResult[T]) -> list[RoundResult[T]]:
+    """Share the costs of a query in this process among the rounds whose work it has done."""
+    passes_by_round = query._count_passes_by_round(result.total)
+    if not passes_by_round:
+        return [result]
+    share = 1.0 / len(passes_by_round)
+    busy_s = {worker: share * seconds for worker, seconds in result.busy_s.items()}
+    return [
+        RoundResult(result.total, share * result.seconds, busy_s, nbytes=0, passes=passes)
+        for passes in passes_by_round
+    ]
+
+
 def join_results(results: Sequence[RoundResult[T]]) -> RoundResult[T]:
     """Merge the results of a round's queries: keep the last total, and add up costs and faults."""
+    if len(results) == 1:
+        return results[0]
     return replace(
         results[-1],
         seconds=sum(result.seconds for result in results),

@@ -141,7 +141,6 @@ class Query(Payload, Generic[A]):
     The following are for built-in queries only:
 
     - ``is_collective``: whether the shards depend on each other and must all run at the same time.
-    - ``needs_single_shard``: whether one call must get all blocks. Only `LocalExecutor` can.
     - ``excludes_new_workers``: whether it is a whole training, which no worker can join.
     - ``is_kept_on_worker``: whether the result stays on its worker for use by a later query.
     - ``keeps_parts``: whether each worker keeps the sums for its own columns instead of sending
@@ -167,7 +166,6 @@ class Query(Payload, Generic[A]):
 
     reads = EVERYTHING
     is_collective = False
-    needs_single_shard = False
     excludes_new_workers = False
     is_bulky = False
     is_kept_on_worker = False
@@ -211,6 +209,11 @@ class Query(Payload, Generic[A]):
         return 1.0
 
     @property
+    def takes_open_states(self) -> bool:
+        """For built-in queries: whether one call should get the `OpenStates` of a whole process."""
+        return False
+
+    @property
     def delta(self) -> Self:
         """A smaller version of the query, which omits data already sent in earlier rounds.
 
@@ -234,6 +237,13 @@ class Query(Payload, Generic[A]):
     def finish(self, total: A) -> A:
         """Post-process the total over all blocks."""
         return total
+
+    def _count_passes_by_round(self, total: A) -> Sequence[float]:
+        """Return the passes of each round whose work the query has done, if it counts them.
+
+        The solver is then told the total once for each of them.
+        """
+        return ()
 
     def _snapshot(self) -> Self:
         """Return the query as it is now, to be asked again later. Built-in queries never change."""

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from contextvars import ContextVar
 from dataclasses import fields, is_dataclass
-from functools import cache, reduce
+from functools import cache, lru_cache, reduce
+from itertools import accumulate
 from threading import Lock
-from typing import Any, Generic, Protocol, Self, TypeVar
+from typing import Any, Generic, NamedTuple, Protocol, Self, TypeVar
 
 from dask_dml.errors import IncompatibleError
 
@@ -220,6 +221,24 @@ class TreeSum(Generic[T]):
         if (self._root_level, 0) not in self._nodes:
             raise ValueError(f"some of {self.n_blocks} blocks have not been added")
         return self._nodes[self._root_level, 0]
+
+
+class CoveredRun(NamedTuple):
+    """A node of a `TreeSum`, and the positions of its blocks in some list."""
+
+    node: Node
+    start: int
+    stop: int
+
+
+@lru_cache(maxsize=64)  # A worker has the same blocks round after round.
+def cover_blocks(n_blocks: int, numbers: tuple[int, ...]) -> tuple[CoveredRun, ...]:
+    """Return the nodes that are left when the blocks with these ascending numbers are added."""
+    counts = TreeSum[int](n_blocks)
+    counts.update(((0, number), 1) for number in numbers)
+    nodes, lengths = zip(*counts.nodes, strict=True)
+    edges = list(accumulate(lengths, initial=0))
+    return tuple(map(CoveredRun, nodes, edges, edges[1:]))
 
 
 def _first_block(node: Node) -> int:

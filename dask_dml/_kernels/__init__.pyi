@@ -9,18 +9,34 @@ from numpy.typing import NDArray
 from dask_dml._numerics.loss.compiled import CompiledLoss, TermArrays
 from dask_dml._numerics.matrix.coded_rows import CodedRows, TableLayout
 from dask_dml._numerics.matrix.csr_rows import CsrRows
+from dask_dml._numerics.matrix.sampling import Subsample
 from dask_dml._solvers.linear_sums.dense_sums import GramPlan, LinearModel, Targets
 from dask_dml._utils.typing import Array
 from dask_dml.cluster._nearest_centers import AssignmentArrays, PreparedCenters
 from dask_dml.ensemble._bagging import CellFormat, ImpuritySettings, SparseHistograms
 from dask_dml.ensemble._binning import BinLayout, Binner
 from dask_dml.ensemble._block_state import BlockArrays, Partition
-from dask_dml.ensemble._gradients import Derivatives, GradientStore, SplitSettings
-from dask_dml.ensemble._grower import FlatTrees, Growth, NodeTable, Splits, TreeParameters
+from dask_dml.ensemble._gradients import (
+    BlockTargets,
+    BoostedBlock,
+    BuildHistograms,
+    Derivatives,
+    GradientStore,
+    SplitSettings,
+    UnroundedBlock,
+)
+from dask_dml.ensemble._grower import (
+    FlatTrees,
+    GrownTrees,
+    Growth,
+    NodeTable,
+    Splits,
+    TreeParameters,
+)
+from dask_dml.ensemble._local_growth import GrowTrees
 from dask_dml.ensemble._predictor import MoveTable, TreeArrays
-from dask_dml.ensemble._quantization import Integers
+from dask_dml.ensemble._quantization import Integers, ScaleRule
 from dask_dml.ensemble._shap import FeaturePaths
-from dask_dml.ensemble._small_trees import GrowTrees
 from dask_dml.ensemble._thresholds import BinSettings, Distribution
 from dask_dml.linear_model._objective.local_steps import StepTotals, Visits
 from dask_dml.linear_model._objective.sparse_steps import GainRule
@@ -232,13 +248,13 @@ def keep_best(
 TRAINING: int
 VALIDATION: int
 N_EXPONENTS: int
-EXPONENT_BIAS: int
-MAX_HESSIAN_BITS: int
 
+def draw_samples(store: GradientStore, subsample: Subsample | None) -> None: ...
 def store_gradients(derivatives: Derivatives, start: int, store: GradientStore) -> None: ...
 def compute_gradients(
-    loss: CompiledLoss, raw_predictions: Array, target: NDArray[Any], store: GradientStore
+    loss: CompiledLoss, raw_predictions: Array, targets: BlockTargets, store: GradientStore
 ) -> None: ...
+def summarize_gradients(store: GradientStore) -> None: ...
 def quantize_gradients(
     contributions: NDArray[np.int32], first: int, seed: int, scales: NDArray[Any]
 ) -> None: ...
@@ -267,11 +283,40 @@ def add_leaf_values(
     raw_predictions: Array,
 ) -> None: ...
 
-# trees/histograms.cpp
+# trees/scales.cpp
+
+def choose_scales(
+    gradient_stats: Array,
+    magnitudes: NDArray[np.int64],
+    training_weight: float,
+    rule: ScaleRule,
+    scales: NDArray[Any],
+) -> None: ...
+
+# trees/open_blocks.cpp
 
 HESSIANS: int
-COUNT_BITS: int
 
+def build_level(
+    request: BuildHistograms,
+    blocks: Sequence[BlockArrays],
+    n_done: Sequence[int],
+    unrounded: Sequence[UnroundedBlock],
+    layout: BinLayout,
+    histograms: Integers,
+    n_threads: int,
+) -> None: ...
+def finish_and_start_trees(
+    blocks: Sequence[BoostedBlock],
+    layout: BinLayout,
+    n_done: Sequence[int],
+    splits: Splits,
+    last: GrownTrees,
+    loss: CompiledLoss,
+    subsample: Subsample | None,
+    run_edges: Sequence[int],
+    n_threads: int,
+) -> None: ...
 def build_histograms(
     blocks: Sequence[BlockArrays],
     layout: BinLayout,
@@ -293,23 +338,21 @@ def find_best_splits(
     features: TreeParameters,
     settings: SplitSettings,
     scales: NDArray[Any],
-    is_allowed: NDArray[np.bool_],
+    n_threads: int,
 ) -> None: ...
 
 # trees/selection.cpp
 
 def split_best_nodes(growth: Growth) -> None: ...
 def bound_children(growth: Growth, parents: NDArray[np.int64]) -> None: ...
-def flatten_trees(growth: Growth, flat: FlatTrees, flat_lengths: NDArray[np.int64]) -> None: ...
+def flatten_trees(growth: Growth, shrinkage: float, flat: FlatTrees) -> None: ...
+def plant_roots(growth: Growth, paths: NDArray[np.uint64], max_value: float) -> None: ...
 
-# trees/small_trees.cpp
-
-N_POOLED: int
-N_REQUESTS: int
+# trees/boosting.cpp
 
 def grow_trees(
-    query: GrowTrees, shards: Sequence[Sequence[BlockArrays]], n_threads: int
-) -> None: ...
+    query: GrowTrees, blocks: Sequence[BoostedBlock], is_quantized: bool, n_threads: int
+) -> int: ...
 
 # trees/bootstrap.cpp
 

@@ -33,10 +33,11 @@ void bind_ranking(Module& module);
 // trees/, for growing them
 void bind_gradients(Module& module);
 void bind_partition(Module& module);
-void bind_histograms(Module& module);
+void bind_scales(Module& module);
+void bind_open_blocks(Module& module);
 void bind_splits(Module& module);
 void bind_selection(Module& module);
-void bind_small_trees(Module& module);
+void bind_boosting(Module& module);
 
 // trees/, for forests and predictions
 void bind_bootstrap(Module& module);
@@ -115,10 +116,11 @@ void fill_module(Module& module) {
     // trees/, for growing them
     bind_gradients(module);
     bind_partition(module);
-    bind_histograms(module);
+    bind_scales(module);
+    bind_open_blocks(module);
     bind_splits(module);
     bind_selection(module);
-    bind_small_trees(module);
+    bind_boosting(module);
 
     // trees/, for forests and predictions
     bind_bootstrap(module);

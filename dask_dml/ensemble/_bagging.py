@@ -23,11 +23,11 @@ from dask_dml._utils.arrays import weights_or_ones
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble import _solver
 from dask_dml.ensemble._block_state import (
-    BlockArrays,
     HistogramQuery,
     InitBlockState,
     StartTrees,
     TreeBlockState,
+    partition_blocks,
 )
 from dask_dml.ensemble._grower import GrownTrees, TreeGrower, TreeParameters, with_siblings
 from dask_dml.ensemble._predictor import Trees
@@ -274,7 +274,8 @@ class BuildSparseHistograms(HistogramQuery[SparseHistograms]):
 
     is_aggregate = True
 
-    def _build(self, states: Sequence[Any], blocks: Sequence[BlockArrays]) -> SparseHistograms:
+    def _build_level(self, states: Sequence[Any], n_threads: int) -> SparseHistograms:
+        blocks = partition_blocks(states, self.splits)
         objective = self.start.objective
         layout = states[0].layout
         pool = states[0].buffer_pool

@@ -23,8 +23,9 @@ from numpy.typing import NDArray
 
 from dask_dml import _kernels
 from dask_dml._engine.data_summary import EncodeTarget
+from dask_dml._engine.held_chunks import get_open_states
 from dask_dml._engine.query import A, Block, Query, ShardResult, StaleBlockError, Step
-from dask_dml._engine.sums import TreeSum
+from dask_dml._engine.sums import cover_blocks
 from dask_dml._numerics.matrix.buffer_pool import BufferPool
 from dask_dml._numerics.matrix.operations import BlockMatrix, matrix_nbytes
 from dask_dml._numerics.matrix.sampling import is_sampled
@@ -49,7 +50,7 @@ _MIN_NODES = 256
 # Stands for the number of trees in raw predictions that must be recomputed.
 _INVALID = -1
 # Stands for the number of applied splits while no trees are being grown.
-_NOT_GROWING = -1
+NOT_GROWING = -1
 # The blocks in a process share one pool, so that they do not keep megabytes each. It is freed with
 # the last of them.
 _pools: WeakValueDictionary[str, BufferPool] = WeakValueDictionary()
@@ -222,6 +223,25 @@ def open_states(blocks: Sequence[Block], start: StartTrees) -> Iterator[list[Any
         yield states
 
 
+@contextmanager
+def lock_states(states: Sequence[TreeBlockState]) -> Iterator[None]:
+    """Lock some `OpenStates`. Their bins are still attached, unless they were evicted just now."""
+    with ExitStack() as locked:
+        for state in states:
+            locked.enter_context(state.opened())
+        yield
+
+
+@contextmanager
+def lock_predictions(states: Sequence[TreeBlockState]) -> Iterator[None]:
+    """Let a kernel update raw predictions. They count as invalid until `n_finished` is set."""
+    with ExitStack() as locked:
+        for state in states:
+            locked.enter_context(state.predictions_lock)
+            state.n_finished = _INVALID
+        yield
+
+
 @dataclass(frozen=True)
 class HistogramQuery(Query[A]):
     """Base class for queries that apply the latest splits, and then build histograms of nodes.
@@ -250,6 +270,21 @@ class HistogramQuery(Query[A]):
     def evaluate_shard(self, n_blocks: int, blocks: Iterable[Block], worker: str) -> ShardResult[A]:
         """Accumulate as many blocks at a time as the memory allows into one set of histograms."""
         watch = Stopwatch()
+        numbers, histograms = self._evaluate_open_states(blocks) or self._evaluate_batches(blocks)
+        # The sum expects a term for each block, so the first gets everything and the others zero.
+        first, *others = cover_blocks(n_blocks, numbers)
+        nodes = [(first.node, histograms), *((run.node, histograms.zero) for run in others)]
+        return ShardResult(nodes, watch.seconds, worker)
+
+    def _evaluate_open_states(self, blocks: Iterable[Block]) -> tuple[tuple[int, ...], Any] | None:
+        if (opened := get_open_states(blocks)) is None:
+            return None
+        with lock_states(opened.states):
+            if not all(state.is_ready_for(self.start) for state in opened.states):
+                return None
+            return opened.numbers, self._build_level(opened.states, opened.n_threads)
+
+    def _evaluate_batches(self, blocks: Iterable[Block]) -> tuple[tuple[int, ...], Any]:
         histograms: Any = None
         block_numbers: list[int] = []
         remaining = iter(blocks)
@@ -258,14 +293,7 @@ class HistogramQuery(Query[A]):
             histograms = built if histograms is None else histograms + built
             block_numbers += numbers
             del block, built  # free the memory before the next batch is read
-
-        # The sum expects a term for each block, so the first gets everything and the others zero.
-        # The key of a single block's term is (level 0, block number).
-        first, *others = sorted(block_numbers)
-        total = TreeSum[A](n_blocks)
-        total.add((0, first), histograms)
-        total.update(((0, number), histograms.zero) for number in others)
-        return ShardResult(total.nodes, watch.seconds, worker)
+        return tuple(sorted(block_numbers)), histograms
 
     def _evaluate_batch(self, first: Block, others: Iterator[Block]) -> tuple[list[int], A]:
         """Return the numbers of the next few blocks, and one set of histograms for them all."""
@@ -283,23 +311,31 @@ class HistogramQuery(Query[A]):
                 if batch_bytes >= BATCH_BYTES or len(batch) >= BATCH_BLOCKS:
                     break
         with open_states(batch, self.start) as states:
-            histograms = self._build(states, partition_blocks(states, self.splits))
+            histograms = self._build_level(states, n_threads=1)
         return [block.number for block in batch], histograms
 
-    def _build(self, states: Sequence[Any], blocks: Sequence[BlockArrays]) -> A:
-        """Build the histograms, given the blocks' states and their arrays."""
+    def _build_level(self, states: Sequence[Any], n_threads: int) -> A:
+        """Apply the splits to the locked states, and build the histograms."""
         raise NotImplementedError
+
+
+def count_applied_splits(states: Sequence[TreeBlockState], splits: Splits) -> list[int]:
+    """Return how many of some splits each block has applied.
+
+    Raises StaleBlockError if a block has missed a split that comes before them.
+    """
+    n_done = [state.n_splits - splits.first for state in states]
+    if min(n_done) < 0:
+        raise StaleBlockError
+    return n_done
 
 
 def partition_blocks(states: Sequence[TreeBlockState], splits: Splits) -> list[BlockArrays]:
     """Move each block's samples into the children of the splits that it has not applied yet.
 
-    Returns the arrays of the blocks. Raises StaleBlockError if a block has missed a split that
-    comes before the given ones.
+    Returns the arrays of the blocks.
     """
-    n_done = [state.n_splits - splits.first for state in states]  # of the given splits
-    if min(n_done) < 0:
-        raise StaleBlockError
+    n_done = count_applied_splits(states, splits)
     blocks = [state.locate(splits.n_nodes) for state in states]
     if min(n_done) < len(splits.table):
         n_rows = max(len(state.samples.target) for state in states)
@@ -329,14 +365,14 @@ class TreeBlockState(PagedState):
         super().__init__()
         self.samples = samples
         self.layout = layout
-        self._predictions_lock = threading.Lock()
+        self.predictions_lock = threading.Lock()
         self.buffer_pool = _pools.setdefault("shared", BufferPool())
-        self._n_finished = _INVALID  # number of trees included in `raw_predictions`
+        self.n_finished = _INVALID  # number of trees included in `raw_predictions`
         self.raw_predictions = np.empty((0, 0))  # one row per output
         self._baseline = b""  # the baseline that the raw predictions started from
         self._dense: DenseBins | None = None
         self._sparse: SparseBins | None = None
-        self.n_splits = _NOT_GROWING  # how many splits of the current trees have been applied
+        self.n_splits = NOT_GROWING  # how many splits of the current trees have been applied
         # See `BlockArrays` for these three arrays.
         self.sample_indices = np.empty((0, 0), np.int32)
         self._contributions = np.empty((0, 0), np.int32)
@@ -346,14 +382,14 @@ class TreeBlockState(PagedState):
         # The raw predictions move with their block, because recomputing them requires all trees.
         # Dask pickles on the worker's event loop, which must not wait for the lock or the disk. A
         # state that would need either becomes None, and is rebuilt.
-        if self._predictions_lock.acquire(blocking=False):
+        if self.predictions_lock.acquire(blocking=False):
             try:
                 if not self.is_paged:
-                    names = "_n_finished", "_baseline", "raw_predictions"
+                    names = "n_finished", "_baseline", "raw_predictions"
                     kept = deepcopy({name: getattr(self, name) for name in names})
                     return type(self), (self.samples, self.layout), kept
             finally:
-                self._predictions_lock.release()
+                self.predictions_lock.release()
         return NoneType, ()
 
     def __setstate__(self, attributes: dict[str, Any]) -> None:
@@ -365,9 +401,13 @@ class TreeBlockState(PagedState):
         """The size of the arrays that grow with the outputs."""
         return self.raw_predictions.nbytes + self.sample_indices.nbytes + self._contributions.nbytes
 
+    @property
+    def _is_attached(self) -> bool:
+        return self._dense is not None or self._sparse is not None
+
     def attach(self, bins: BlockMatrix) -> None:
         """Let the kernels read the block's binned features, until the state is paged out."""
-        if self._dense is not None or self._sparse is not None:
+        if self._is_attached:
             return
         if not isinstance(bins, np.ndarray):
             self._sparse = SparseBins.unpack(bins, self.layout)
@@ -380,7 +420,7 @@ class TreeBlockState(PagedState):
         self._dense = DenseBins(by_rows, by_columns)
 
     def _swap_attributes(self, swap: Swap) -> None:
-        with self._predictions_lock:
+        with self.predictions_lock:
             self._dense = None
             self._sparse = None
             vars(self).update({name: swap(name, value) for name, value in vars(self).items()})
@@ -391,12 +431,20 @@ class TreeBlockState(PagedState):
 
         It has not if the block was lost or moved since, or if it last answered for another batch.
         """
-        is_growing = self.n_splits != _NOT_GROWING
+        is_growing = self.n_splits != NOT_GROWING
         return is_growing and self._count_applied_trees(query) == query.n_finished
+
+    def is_ready_for(self, query: StartTrees) -> bool:
+        """Whether the trees of ``query`` can grow on this state, without its block."""
+        return self._is_attached and self.has_started(query)
+
+    def can_follow(self, query: StartTrees) -> bool:
+        """Whether this state can add the last trees of ``query``, without its block."""
+        return self._is_attached and self._knows_leaves(query)
 
     def start(self, bins: BlockMatrix, query: StartTrees) -> Any:
         """Prepare for the next batch of trees, and return the loss of the trees so far."""
-        with self._predictions_lock:
+        with self.predictions_lock:
             self._update_raw_predictions(bins, query)
         loss_sums, is_drawn = self._begin_trees(query.objective, query.n_finished)
         self._put_samples_in_roots(is_drawn)
@@ -436,20 +484,20 @@ class TreeBlockState(PagedState):
         n_applied = self._count_applied_trees(query)
         last = query.last
         # The predictions are marked invalid during an update, in case it fails half way.
-        if last is not None and self._knows_leaves(last, n_applied, query.n_finished):
-            self._n_finished = _INVALID
+        if last is not None and self._knows_leaves(query):
+            self.n_finished = _INVALID
             partition_blocks([self], last.splits)
             self._add_leaves(last)
         elif n_applied != query.n_finished:
             self._walk_missing_trees(bins, query, n_applied)
-        self._n_finished = query.n_finished
-        self.n_splits = _NOT_GROWING
+        self.n_finished = query.n_finished
+        self.n_splits = NOT_GROWING
 
     def _walk_missing_trees(self, bins: BlockMatrix, query: StartTrees, n_applied: int) -> None:
         """Add the trees after the first ``n_applied``, or start over if those are unusable."""
         if query.trees is None:  # The query was shortened for blocks that are up to date.
             raise StaleBlockError
-        self._n_finished = _INVALID
+        self.n_finished = _INVALID
         is_ahead = n_applied > query.n_finished  # An old query has come late.
         if n_applied == _INVALID or is_ahead:
             self.raw_predictions = self._reset_raw_predictions(query.objective)
@@ -458,13 +506,17 @@ class TreeBlockState(PagedState):
         if n_applied < query.n_finished:
             self._add_trees(bins, query.trees, n_applied, query.objective)
 
-    def _knows_leaves(self, last: GrownTrees, n_applied: int, n_finished: int) -> bool:
-        """Whether the block can tell the leaves of its samples without walking the ``last`` trees.
+    def _knows_leaves(self, query: StartTrees) -> bool:
+        """Whether the block can tell the leaves of its samples without walking the last trees.
 
-        Its predictions include ``n_applied`` of the ``n_finished`` trees. They must lack only the
-        ``last`` ones, and the block must have applied all splits that precede ``last.splits``.
+        Its predictions must lack only those, and it must have applied all splits that precede
+        the ones in the query.
         """
-        lacks_only_last_trees = n_applied != _INVALID and n_applied + last.n_trees == n_finished
+        last = query.last
+        n_applied = self._count_applied_trees(query)
+        if last is None or n_applied == _INVALID:
+            return False
+        lacks_only_last_trees = n_applied + last.n_trees == query.n_finished
         has_earlier_splits = self.n_splits >= last.splits.first
         return lacks_only_last_trees and has_earlier_splits
 
@@ -474,7 +526,7 @@ class TreeBlockState(PagedState):
         Predictions that started from another baseline than the query's are unusable too.
         """
         has_same_baseline = self._baseline == query.objective.baseline.tobytes()
-        return self._n_finished if has_same_baseline else _INVALID
+        return self.n_finished if has_same_baseline else _INVALID
 
     def _add_leaves(self, grown: GrownTrees) -> None:
         """Add the value of each leaf to the raw predictions of the samples that are in it."""

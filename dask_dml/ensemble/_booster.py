@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
@@ -13,32 +13,46 @@ from numpy.typing import NDArray
 
 from dask_dml import _kernels
 from dask_dml._engine.executor import Executor
+from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.query import Query
 from dask_dml._engine.solver import check_convergence
+from dask_dml._numerics.loss.compiled import compiled_loss
 from dask_dml._partitions.memory.buffer_manager import reclaim_memory
+from dask_dml._utils.resources import n_cores
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble import _solver
 from dask_dml.ensemble._block_state import InitBlockState, StartTrees
-from dask_dml.ensemble._early_stopping import LOSSES, EarlyStopping
+from dask_dml.ensemble._early_stopping import EarlyStopping
 from dask_dml.ensemble._gradients import (
     BoostingObjective,
     BoostingSums,
     BuildHistograms,
     BuildResidualHistograms,
     SplitSettings,
+    StartBoostedTrees,
+    compute_means,
+    get_rounding_seed,
 )
-from dask_dml.ensemble._grower import TreeGrower, TreeParameters, with_siblings
+from dask_dml.ensemble._grower import FlatTrees, TreeGrower, TreeParameters
 from dask_dml.ensemble._leaf_quantiles import QuantileSearch
-from dask_dml.ensemble._quantization import GradientStats, Integers, choose_histogram_dtype
-from dask_dml.ensemble._small_trees import GrowTrees, has_small_local_blocks
+from dask_dml.ensemble._local_growth import GrowthResult, GrowTrees, HistogramPool, Iterations
+from dask_dml.ensemble._predictor import Trees
+from dask_dml.ensemble._quantization import (
+    GradientStats,
+    Integers,
+    ScaleRule,
+    choose_histogram_dtype,
+)
 from dask_dml.ensemble._solver import EnsembleSolver, EnsembleState, TrainingSetup
 from dask_dml.errors import IncompatibleError
 
 # Each request for histograms costs a few milliseconds on a cluster. A tree that has reached its
 # leaf limit is therefore finished early, once only this fraction of its splits could still change.
 _FINAL_SPLITS_FRACTION = 1 / 32
-# The search for splits runs on several threads. Each task handles about this many histogram bins.
-_TASK_BINS = 16_384
+# One call in this process has room for at most this many iterations, and for this many nodes
+# beyond those of its first.
+_MAX_CALL_ITERATIONS = 64
+_MAX_CALL_NODES = 2**13
 # One tree may change a log or log-odds prediction by at most this much. The hessian of a rare class
 # is so small that a full Newton step would overshoot, and the following steps would diverge.
 _MAX_STEP = 2.0
@@ -57,8 +71,7 @@ class BoostingSettings:
 
     splits: SplitSettings
     learning_rate: float
-    # Sets of features that may interact within a branch; empty if there is no constraint.
-    interaction_groups: tuple[frozenset[int], ...]
+    min_hessian_leaf: float
     is_baseline_exact: bool  # if not, the objective's baseline is only the start of a search
 
 
@@ -112,6 +125,8 @@ class BoostingSolver(EnsembleSolver):
     ``validation`` holds the binned blocks of ``X_val``, if there is one.
     """
 
+    _start_type = StartBoostedTrees
+
     def __init__(
         self,
         setup: TrainingSetup,
@@ -139,7 +154,11 @@ class BoostingSolver(EnsembleSolver):
         self._baseline_search = _BaselineSearch(first_max_step)
         self._packed_dtype = choose_histogram_dtype(setup.summary.n_rows)
         self._dtype = self._packed_dtype  # of the current trees' histograms
-        self._split_settings = settings.splits
+        self._scale_rule = ScaleRule(
+            sum_bits=np.iinfo(self._packed_dtype).bits - 1,
+            min_hessian_leaf=settings.min_hessian_leaf,
+            has_relative_hessian=objective.loss.has_relative_hessian,
+        )
         self._scales: NDArray[Any] = np.empty(0)  # each current tree's `GradientScale`
         # The histograms of the current trees' nodes. Their memory is reused for later trees.
         self._pool: Integers = np.empty((0, 3, self._n_bins), self._dtype)
@@ -150,9 +169,9 @@ class BoostingSolver(EnsembleSolver):
         # leaf values or the baseline.
         self._quantile_search: QuantileSearch | None = None
         self._has_baseline = settings.is_baseline_exact or len(setup.initial.trees) > 0
-        self._has_small_local_blocks = has_small_local_blocks(
-            setup.run.executor, self._trees_per_iteration
-        )
+        self._grows_locally = _can_grow_locally(setup.run.executor)
+        self._n_call_iterations = 1  # for which the next `GrowTrees` gets room
+        self._trees_ahead = Trees.none()  # with those that it has grown, but not reported yet
 
     def start(self) -> EnsembleState:
         trees = self._initial.trees
@@ -180,10 +199,18 @@ class BoostingSolver(EnsembleSolver):
     def _max_request_nodes(self) -> int:
         return max(_solver.MAX_HISTOGRAM_BYTES // self._node_bytes, 1)
 
+    @property
+    def _max_value(self) -> float:
+        """The bound on a node's value, which is later multiplied by the learning rate."""
+        return self._max_step / self._settings.learning_rate
+
+    @property
+    def _group_size(self) -> int:
+        """How many trees of an iteration grow at the same time."""
+        return max(int(_SMALL_POOL_BYTES / self._tree_bytes), 1)
+
     def _ask_to_grow(self, start: StartTrees, grower: TreeGrower) -> Query[Any]:
-        is_small = self._has_small_local_blocks and self._tree_bytes <= _SMALL_POOL_BYTES
-        # Interaction constraints are applied in Python, for each level anew.
-        if is_small and not self._settings.interaction_groups and self._quantile_search is None:
+        if self._grows_locally and self._quantile_search is None:
             return self._ask_for_whole_trees(start, grower)
         return self._ask_for_histograms(start, grower)
 
@@ -191,17 +218,46 @@ class BoostingSolver(EnsembleSolver):
         """Make room for at least the next level. Earlier trees have usually left room for all."""
         n_pending = len(grower.pending)
         self._make_room_in_pool(n_pending)
-        counters = np.zeros(2, np.int64)
-        counters[_kernels.N_POOLED] = self._n_pooled
+        growth = grower.lend(_kernels.CHILDREN_PER_BUILT_NODE * n_pending)
+        iterations = self._plan_iterations(start.n_finished, grower)
         return GrowTrees(
             start=start,
-            splits=grower.splits,
-            growth=grower.lend(_kernels.CHILDREN_PER_BUILT_NODE * n_pending),
-            pool=self._pool,
-            counters=counters,
-            settings=self._split_settings,
+            growth=growth,
+            pool=HistogramPool(self._pool, n_used=np.array([self._n_pooled], np.int64)),
+            settings=self._settings.splits,
             scales=self._scales,
+            seed=get_rounding_seed(start),
             max_request_nodes=self._max_request_nodes,
+            iterations=iterations,
+            n_requests=np.zeros(1 if iterations is None else len(iterations.losses), np.int64),
+        )
+
+    def _plan_iterations(self, n_finished: int, grower: TreeGrower) -> Iterations | None:
+        """Let the kernel finish the trees and go on, unless that takes anything in Python."""
+        objective = self._objective
+        loss = compiled_loss(objective.loss)
+        n_trees = self._trees_per_iteration
+        needs_scores = objective.scorer is not None or self._validation is not None
+        has_groups = n_trees > self._group_size
+        if loss is None or self._quantile is not None or needs_scores or has_groups:
+            return None
+        iteration = n_finished // n_trees
+        n_iterations = min(self._n_call_iterations, self._max_iter - iteration)
+        next_paths = self._hash_trees(n_finished + n_trees, n_iterations * n_trees)
+        max_nodes = len(grower.table.nodes) + (_MAX_CALL_NODES if n_iterations > 1 else 0)
+        return Iterations(
+            loss=loss,
+            scale_rule=self._scale_rule,
+            learning_rate=self._settings.learning_rate,
+            max_value=self._max_value,
+            gain_decay=_solver.GAIN_DECAY,
+            next_paths=next_paths.reshape(n_iterations, n_trees),
+            next_subsamples=[
+                objective.get_subsample(iteration + 1 + i) for i in range(n_iterations)
+            ],
+            trees=FlatTrees.allocate(n_iterations * n_trees, max_nodes, grower.table),
+            losses=np.empty((n_iterations, 2)),
+            weights=np.empty((n_iterations, 2)),
         )
 
     def _ask_for_histograms(self, start: StartTrees, grower: TreeGrower) -> BuildHistograms:
@@ -239,10 +295,12 @@ class BoostingSolver(EnsembleSolver):
             quantiles = self._quantile_search.values
             return state if quantiles is None else self._use_quantiles(state, grower, quantiles)
         if isinstance(query, GrowTrees):
+            if result is None:  # Memory is short, so the blocks have to take turns from now on.
+                self._grows_locally = False
+            elif result.n_iterations:
+                return self._report_next_iteration(state, query, result)
             grower.take_back(query.growth)
-            self._n_pooled = int(query.counters[_kernels.N_POOLED])
-            if not query.counters[_kernels.N_REQUESTS]:  # It could not hold all blocks.
-                self._has_small_local_blocks = False
+            self._n_pooled = query.pool.n_used.item()
         else:
             self._find_best_splits(grower, result.sums)
             self._split_if_all_are_examined(grower)
@@ -254,6 +312,29 @@ class BoostingSolver(EnsembleSolver):
             self._quantile_search = QuantileSearch(self._quantile, grower.leaves)
         # `is_between` asks for another query within the same round.
         return state if state.is_between else replace(state, is_between=True)
+
+    def _report_next_iteration(
+        self, state: EnsembleState, query: GrowTrees, result: GrowthResult
+    ) -> EnsembleState:
+        """Take one more of the iterations that a call has finished. Each is a round of its own."""
+        iterations = query.iterations
+        assert iterations is not None
+        n_trees = self._trees_per_iteration
+        position = (len(state.trees) - query.start.n_finished) // n_trees
+        if position == 0:
+            outputs = np.tile(np.arange(n_trees, dtype=np.int64), result.n_iterations)
+            added = iterations.trees.to_trees(outputs)
+            self._trees_ahead = self._appender.append(state.trees, added)
+        if position + 1 < result.n_iterations:
+            trees = self._trees_ahead.head(len(state.trees) + n_trees)
+            losses = compute_means(iterations.losses[position], iterations.weights[position])
+            return self._record_iteration(state, trees, losses)
+
+        self._n_call_iterations = min(2 * result.n_iterations, _MAX_CALL_ITERATIONS)
+        state = replace(state, trees=self._trees_ahead)
+        self._last = None
+        self._start = self.start_trees(state)  # The blocks have answered it already.
+        return self._start_trees(state, result.sums)
 
     def _split_if_all_are_examined(self, grower: TreeGrower) -> None:
         """Splitting waits for all pending nodes, so that the size of a request affects no tree."""
@@ -277,9 +358,11 @@ class BoostingSolver(EnsembleSolver):
 
         Before the first tree, this may instead take one step in the search for the baseline.
         """
-        self._scales, self._dtype = sums.choose_scales(self._packed_dtype)
+        self._scales = sums.choose_scales(self._scale_rule)
+        is_packed = self._scales["hessian_bits"][0] > 0
+        self._dtype = self._packed_dtype if is_packed else np.dtype(np.int64)
         gives_only_derivatives = not self._objective.loss.has_value
-        if gives_only_derivatives and sums.stats[0].total_hessian <= 0.0:
+        if gives_only_derivatives and sums.first_stats.total_hessian <= 0.0:
             raise IncompatibleError(
                 "loss returned a hessian of 0 for every sample, so no tree can be grown: for a "
                 "loss without curvature, return a constant such as 1"
@@ -289,56 +372,50 @@ class BoostingSolver(EnsembleSolver):
             self._has_baseline = True
         # Most losses find their baseline by Newton's method, which ends when it no longer moves.
         if not self._has_baseline and self._quantile is None:
-            baseline = self._baseline_search.improve(float(state.baseline[0]), sums.stats[0])
+            baseline = self._baseline_search.improve(float(state.baseline[0]), sums.first_stats)
             if baseline != state.baseline[0]:
                 return replace(state, baseline=np.array([baseline]), is_between=True)
             self._has_baseline = True
 
-        self._grower = self._prepare_growth(state, sums)
+        self._grower = self._prepare_growth(state)
         if not self._has_baseline and self._quantile is not None:
             # The baseline needs the quantile of all residuals. `pending` holds just the root.
             self._quantile_search = QuantileSearch(self._quantile, self._grower.pending)
             return replace(state, is_between=True)
-        return self._record_iteration(state, sums)
+        return self._record_iteration(state, state.trees, sums.means, sums.scores)
 
-    def _prepare_growth(self, state: EnsembleState, sums: BoostingSums) -> TreeGrower:
-        """Reset the split settings and the stored histograms, and return the next grower."""
-        if self._objective.loss.has_relative_hessian:
-            # These hessians depend on the unit of the target, so scale the limit by their mean.
-            mean_hessian = sums.stats[0].total_hessian / max(sums.weight[_kernels.TRAINING], _TINY)
-            min_hessian = self._settings.splits.min_hessian_leaf * float(mean_hessian)
-            self._split_settings = self._settings.splits._replace(min_hessian_leaf=min_hessian)
-        # Leaf values are later multiplied by the learning rate.
-        max_value = self._max_step / self._settings.learning_rate
+    def _prepare_growth(self, state: EnsembleState) -> TreeGrower:
+        """Reset the stored histograms, and return the next grower."""
         grower = self._make_grower(
             state.trees,
             self._trees_per_iteration,
             final_fraction=_FINAL_SPLITS_FRACTION,
             n_values=1,
-            max_value=max_value,
+            max_value=self._max_value,
         )
         self._start_group(grower, grower.pending)
         return grower
 
     def _start_group(self, grower: TreeGrower, roots: NDArray[np.int64]) -> None:
         """Empty the pool of histograms, and start as many of these trees as it has room for."""
-        n_trees = max(int(_SMALL_POOL_BYTES / self._tree_bytes), 1)
-        grower.pending = roots[:n_trees]
-        self._waiting_roots = roots[n_trees:]
+        grower.pending = roots[: self._group_size]
+        self._waiting_roots = roots[self._group_size :]
         self._n_pooled = 0
 
-    def _record_iteration(self, state: EnsembleState, sums: BoostingSums) -> EnsembleState:
-        """Add the latest losses and scores to the curve, and decide whether to stop."""
-        n_iter = len(state.trees) // self._trees_per_iteration
+    def _record_iteration(
+        self, state: EnsembleState, trees: Trees, losses: Array, scores: object = None
+    ) -> EnsembleState:
+        """Add the losses and scores of some trees to the curve, and decide whether to stop."""
+        n_iter = len(trees) // self._trees_per_iteration
         # After a warm start or resuming from a checkpoint, the last row of `curve` is recomputed.
-        row = self.stopping.evaluate(sums.means, sums.scores, state.trees, state.baseline)
+        row = self.stopping.evaluate(losses, scores, trees, state.baseline)
         curve = np.vstack([state.curve[:n_iter], row])
         if n_iter > state.n_iter:
             self.stopping.log(curve, self._max_iter)
         progress = self.stopping.measure_progress(curve)
-        losses = row[LOSSES]
         return replace(
             state,
+            trees=trees,
             curve=curve,
             value=float(losses[_kernels.TRAINING]),
             validation_loss=float(losses[_kernels.VALIDATION]),
@@ -377,30 +454,22 @@ class BoostingSolver(EnsembleSolver):
         n_built = len(histograms)
         built = grower.pending[self._n_examined :][:n_built]
         self._n_examined += n_built
-        n_per_task = max(_TASK_BINS // self._n_bins, 1)
         first_slot = self._n_pooled
         self._make_room_in_pool(n_built)
         self._n_pooled += n_built
         first_child = grower.reserve(_kernels.CHILDREN_PER_BUILT_NODE * n_built)
-        is_allowed = self._select_features(grower, built)
-        slots = self._pool[first_slot : first_slot + n_built]
-
-        def search(first: int) -> None:
-            stop = first + n_per_task
-            slots[first:stop] = histograms[first:stop]
-            _kernels.find_best_splits(
-                built[first:stop],
-                pool=self._pool,
-                first_slot=first_slot + first,
-                table=grower.table,
-                first_child=first_child + _kernels.CHILDREN_PER_BUILT_NODE * first,
-                features=self._parameters,
-                settings=self._split_settings,
-                scales=self._scales,
-                is_allowed=is_allowed[2 * first : 2 * stop],
-            )
-
-        self._helpers.run(search, range(0, n_built, n_per_task))
+        self._pool[first_slot : first_slot + n_built] = histograms
+        _kernels.find_best_splits(
+            built,
+            pool=self._pool,
+            first_slot=first_slot,
+            table=grower.table,
+            first_child=first_child,
+            features=self._parameters,
+            settings=self._settings.splits,
+            scales=self._scales,
+            n_threads=n_cores(),
+        )
 
     def _make_room_in_pool(self, n: int) -> None:
         """Make room for ``n`` more histograms."""
@@ -424,30 +493,7 @@ class BoostingSolver(EnsembleSolver):
             )
         return np.empty(shape, self._dtype)
 
-    def _select_features(self, grower: TreeGrower, built: NDArray[np.int64]) -> NDArray[np.bool_]:
-        """Return which features each built node and its sibling may split on, shape (2 m, p).
 
-        The result has no rows if there are no interaction constraints.
-        """
-        nodes = grower.table.nodes
-        groups = self._settings.interaction_groups
-        node_ids = with_siblings(built) if groups else built[:0]
-        is_allowed = np.zeros((len(node_ids), len(self._parameters.layout.zero_bins)), np.bool_)
-        for node_id, is_allowed_in_node in zip(node_ids, is_allowed, strict=True):
-            is_allowed_in_node[_list_interacting_features(nodes, node_id, groups)] = True
-        return is_allowed
-
-
-def _list_interacting_features(
-    nodes: NDArray[Any], node_id: int, groups: Sequence[frozenset[int]]
-) -> list[int]:
-    """Return the features that share a group with all those that a node's ancestors split on."""
-    used = set[int]()
-    while nodes["depth"][node_id] > 0:
-        node_id = nodes["parent"][node_id]
-        used.add(int(nodes["column"][node_id]))
-    features = set[int]()
-    for group in groups:
-        if used <= group:
-            features |= group
-    return list(features)
+def _can_grow_locally(executor: Executor) -> bool:
+    """Whether `GrowTrees` may be tried. An executor that wraps another must see every request."""
+    return isinstance(executor, LocalExecutor) and not executor.source.columns.is_owned

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
@@ -11,18 +11,32 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dask_dml import _kernels
-from dask_dml._engine.sums import Payload, add_all
+from dask_dml._engine.held_chunks import OpenStates, get_open_states
+from dask_dml._engine.query import Block, ShardResult
+from dask_dml._engine.sums import Node, Payload, add_all, cover_blocks
 from dask_dml._numerics.loss.compiled import compiled_loss
 from dask_dml._numerics.loss.losses import Loss
 from dask_dml._numerics.matrix.operations import BlockMatrix
-from dask_dml._numerics.matrix.sampling import is_sampled
+from dask_dml._numerics.matrix.sampling import Subsample
 from dask_dml._utils.batches import batch_slices
+from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._binning import BinLayout
-from dask_dml.ensemble._block_state import BlockArrays, DenseBins, HistogramQuery, TreeBlockState
+from dask_dml.ensemble._block_state import (
+    NOT_GROWING,
+    BlockArrays,
+    DenseBins,
+    HistogramQuery,
+    StartTrees,
+    TreeBlockState,
+    count_applied_splits,
+    lock_predictions,
+    lock_states,
+    partition_blocks,
+)
 from dask_dml.ensemble._leaf_quantiles import DIGIT_LAYOUT, bin_digits, rank_residuals
 from dask_dml.ensemble._predictor import Trees
-from dask_dml.ensemble._quantization import GRADIENT_SCALE, GradientScale, GradientStats, Integers
+from dask_dml.ensemble._quantization import GRADIENT_SCALE, GradientStats, Integers, ScaleRule
 from dask_dml.errors import DataError
 
 if TYPE_CHECKING:  # Workers import scikit-learn only if a scorer is used.
@@ -31,8 +45,6 @@ if TYPE_CHECKING:  # Workers import scikit-learn only if a scorer is used.
 # Losses in Python are computed in batches of this many values, so that they stay in the CPU cache.
 _PIECE_VALUES = 32_768
 _MIN_PIECE_ROWS = 1024
-# The size of a typical gradient is this quantile of the sizes of all samples.
-_TYPICAL_QUANTILE = 0.9
 _MAX_LOG_LOSS_HESSIAN = 0.25
 _WITH_HESSIAN = 2  # the `order` of `Loss.evaluate`
 
@@ -46,6 +58,23 @@ class BoostingObjective(NamedTuple):
     seed: int
     scorer: BlockScorer | None  # computes the scores for early stopping, unless the loss is used
 
+    def get_subsample(self, iteration: int) -> Subsample | None:
+        """Return which samples an iteration draws. `seed` itself selects the validation set."""
+        return Subsample.of(self.subsample, self.seed + 1 + iteration)
+
+
+def get_rounding_seed(start: StartTrees) -> int:
+    """Return the seed for the random rounding of the gradients of some boosted trees."""
+    assert isinstance(start.objective, BoostingObjective)
+    return start.objective.seed + start.n_finished
+
+
+class InteractionGroups(NamedTuple):
+    """Sets of features that may interact within a branch."""
+
+    starts: NDArray[np.int64]  # Group i has `features[starts[i] : starts[i + 1]]`.
+    features: NDArray[np.int64]
+
 
 class SplitSettings(NamedTuple):
     """The settings that all splits of a tree share."""
@@ -53,11 +82,11 @@ class SplitSettings(NamedTuple):
     l1_regularization: float
     l2_regularization: float
     min_samples_leaf: float
-    min_hessian_leaf: float
     min_gain: float
     tree_feature_fraction: float  # fraction of the features that is sampled for each tree
     node_feature_fraction: float  # fraction of those that is sampled at each node
     max_thresholds: float  # how many are drawn for a numeric feature; infinity for all
+    interaction_groups: InteractionGroups | None
 
 
 class Derivatives(NamedTuple):
@@ -71,23 +100,11 @@ class Derivatives(NamedTuple):
     coupling: Array
 
 
-class GradientStore(NamedTuple):
-    """Where the kernels put the weighted derivatives of a block's samples, and their sums."""
-
-    weight: Array  # empty if the samples are unweighted
-    is_drawn: NDArray[np.bool_]  # which samples the trees are trained on
-    is_validation: NDArray[np.bool_]
-    contributions: NDArray[np.int32]  # see `_kernels/trees/gradients.h`
-    stats: GradientStats
-    # Both have two entries: the sum over the training set, then over the validation set.
-    loss_sums: Array
-    weight_sums: Array
-
-
 @dataclass(frozen=True)
 class BoostingSums(Payload):
-    """The loss of the current ensemble, and statistics of its gradients; see `GradientStore`."""
+    """The loss of the current ensemble, and statistics of its gradients."""
 
+    # Both arrays have two entries: the sum over the training set, then over the validation set.
     loss: Array
     weight: Array
     gradient_stats: Array  # one row per field of `GradientStats`, and one column per tree
@@ -108,50 +125,70 @@ class BoostingSums(Payload):
     @property
     def means(self) -> Array:
         """Mean loss on the training set and on the validation set; NaN for an empty set."""
-        return np.asarray(self.loss / np.where(self.weight > 0.0, self.weight, np.nan))
+        return compute_means(self.loss, self.weight)
 
     @property
-    def stats(self) -> list[GradientStats]:
-        """The statistics of each tree. Raises DataError if the gradients overflowed float32."""
+    def first_stats(self) -> GradientStats:
+        """The statistics of the first tree."""
+        return GradientStats(*self.gradient_stats[:, 0].tolist())
+
+    def choose_scales(self, rule: ScaleRule) -> NDArray[Any]:
+        """Return each tree's `GradientScale`. Raises DataError if the gradients overflowed."""
         if not np.isfinite(self.gradient_stats).all():
             raise DataError(
                 "y, sample_weight or offset has values that are too large to compute with: rescale "
                 "them. For a loss with a log link, the offset is the logarithm of the exposure. "
                 "If the fit has diverged, lower learning_rate"
             )
-        return [GradientStats(*stats) for stats in self.gradient_stats.T.tolist()]
-
-    def choose_scales(self, dtype: np.dtype[Any]) -> tuple[NDArray[Any], np.dtype[Any]]:
-        """Return each tree's `GradientScale`, and the integer type of the histograms.
-
-        Normally, a sample's gradient and hessian are packed into one int32, and the type is
-        ``dtype``. If that rounds typical samples too coarsely, they stay apart, and it is int64.
-        """
-        stats = self.stats
-        typical_gradient, typical_hessian = map(_compute_typical, self.magnitudes)
-        scales = [GradientScale.choose(tree_stats, dtype) for tree_stats in stats]
-        if not all(scale.resolves(typical_gradient, typical_hessian) for scale in scales):
-            scales = [GradientScale.unpacked(tree_stats) for tree_stats in stats]
-            dtype = np.dtype(np.int64)
-        return np.array(scales, GRADIENT_SCALE), dtype
+        scales = np.empty(self.gradient_stats.shape[1], GRADIENT_SCALE)
+        _kernels.choose_scales(
+            np.ascontiguousarray(self.gradient_stats, np.float64),
+            np.ascontiguousarray(self.magnitudes, np.int64),
+            training_weight=float(self.weight[_kernels.TRAINING]),
+            rule=rule,
+            scales=scales,
+        )
+        return scales
 
 
-def _count_magnitudes(bits: NDArray[np.int32]) -> NDArray[np.int64]:
-    counts = np.zeros((2, _kernels.N_EXPONENTS), np.int64)
-    _kernels.count_exponents(bits, counts)
-    return counts
+def compute_means(losses: Array, weights: Array) -> Array:
+    """Divide sums of losses by sums of weights. An empty set has the mean NaN."""
+    return np.asarray(losses / np.where(weights > 0.0, weights, np.nan))
 
 
-def _compute_typical(counts: NDArray[np.int64]) -> float:
-    """Return the `_TYPICAL_QUANTILE` of the positive sizes, or 0 if there are none.
+class GradientStore(NamedTuple):
+    """Where the kernels put the weighted derivatives of a block's samples, and their sums."""
 
-    It is rounded down to a power of two, which loses nothing, since scales are powers of two too.
-    """
-    n_positive = counts.cumsum() - counts[0]
-    if not n_positive[-1]:
-        return 0.0
-    exponent = np.argmax(n_positive > _TYPICAL_QUANTILE * (n_positive[-1] - 1))
-    return float(2.0 ** (exponent - _kernels.EXPONENT_BIAS))
+    first: int  # index of the first sample in the whole dataset
+    weight: Array  # empty if the samples are unweighted
+    is_validation: NDArray[np.bool_]
+    fixed_magnitudes: NDArray[np.int64] | None  # which then replace those of the gradients
+    is_drawn: NDArray[np.bool_]  # receives which samples the trees are trained on
+    contributions: NDArray[np.int32]  # see `_kernels/trees/gradients.h`
+    sums: BoostingSums
+
+
+class BlockTargets(NamedTuple):
+    """A block's targets, which are one of these."""
+
+    classes: NDArray[np.int32] | None
+    numbers: Array | None
+
+
+class BoostedBlock(NamedTuple):
+    """All that the kernels need to start trees on a block, and to grow them."""
+
+    arrays: BlockArrays
+    raw_predictions: Array
+    targets: BlockTargets
+    store: GradientStore
+
+
+class UnroundedBlock(NamedTuple):
+    """What `quantize_gradients` needs of a block."""
+
+    contributions: NDArray[np.int32]
+    first: int
 
 
 def _transpose_for_kernel(values: Array | None) -> Array:
@@ -165,8 +202,7 @@ class BoostingBlockState(TreeBlockState):
     A sample's contribution to a tree is its gradient and hessian; see `quantize_gradients`.
     """
 
-    _is_quantized = False
-    _seed = 0  # of the random numbers for quantization
+    is_quantized = False
 
     def _reset_raw_predictions(self, objective: BoostingObjective) -> Array:
         target = self.samples.target
@@ -184,55 +220,52 @@ class BoostingBlockState(TreeBlockState):
         self, objective: BoostingObjective, n_finished: int
     ) -> tuple[BoostingSums, NDArray[np.bool_]]:
         """Compute the gradients for the next trees; return their sums, and which rows are drawn."""
-        samples = self.samples
         n_trees = len(objective.baseline)
-        n_rows = len(samples.target)
-        iteration = n_finished // n_trees
-        # `objective.seed` itself selects the validation set.
-        subsample_seed = objective.seed + 1 + iteration
-        is_in_subsample = is_sampled(samples.first, n_rows, objective.subsample, subsample_seed)
-        is_drawn = samples.is_training & is_in_subsample
-        shape = n_trees, 2 * n_rows  # Each sample has a gradient and a hessian.
+        shape = n_trees, 2 * len(self.samples.target)  # Each sample has a gradient and a hessian.
         if self._contributions.shape != shape:
             self._contributions = np.empty(shape, np.int32)
-        self._is_quantized = False
-        self._seed = objective.seed + n_finished  # for the random rounding of the gradients
-        # The mask has a single row, because all trees of an iteration share the subsample.
-        return self._compute_gradients(objective, is_drawn), is_drawn[None]
-
-    def _compute_gradients(
-        self, objective: BoostingObjective, is_drawn: NDArray[np.bool_]
-    ) -> BoostingSums:
-        """Store the gradients and hessians of the drawn samples, and sum up the losses of all."""
-        samples = self.samples
-        store = GradientStore(
-            weight=np.empty(0) if samples.weight is None else np.ascontiguousarray(samples.weight),
-            is_drawn=is_drawn,
-            is_validation=samples.is_validation,
-            contributions=self._contributions,
-            stats=GradientStats(*np.zeros((len(GradientStats._fields), len(objective.baseline)))),
-            loss_sums=np.zeros(2),
-            weight_sums=np.zeros(2),
-        )
+        self.is_quantized = False
+        store = self._make_store(objective)
+        _kernels.draw_samples(store, objective.get_subsample(n_finished // n_trees))
         if (loss := compiled_loss(objective.loss)) is None:
             self._evaluate_in_python(objective.loss, store)
         else:
-            target = np.ascontiguousarray(samples.target)
-            _kernels.compute_gradients(loss, self.raw_predictions, target, store)
-
+            _kernels.compute_gradients(loss, self.raw_predictions, self._targets, store)
+        _kernels.summarize_gradients(store)
         scorer = objective.scorer
-        if objective.loss.link == "logit":
-            magnitudes = self._weight_magnitudes
-        else:
-            magnitudes = _count_magnitudes(self._contributions[0])
-        scores = None if scorer is None else scorer.summarize(samples, self.raw_predictions)
-        return BoostingSums(
-            loss=store.loss_sums,
-            weight=store.weight_sums,
-            gradient_stats=np.array(store.stats.coarsen()),
-            magnitudes=magnitudes,
-            scores=scores,
+        scores = None if scorer is None else scorer.summarize(self.samples, self.raw_predictions)
+        # The mask has a single row, because all trees of an iteration share the subsample.
+        return replace(store.sums, scores=scores), store.is_drawn[None]
+
+    @property
+    def _targets(self) -> BlockTargets:
+        target = np.ascontiguousarray(self.samples.target)
+        return (
+            BlockTargets(target, None) if target.dtype == np.int32 else BlockTargets(None, target)
         )
+
+    def _make_store(self, objective: BoostingObjective) -> GradientStore:
+        samples = self.samples
+        sums = BoostingSums(
+            loss=np.empty(2),
+            weight=np.empty(2),
+            gradient_stats=np.empty((len(GradientStats._fields), len(objective.baseline))),
+            magnitudes=np.empty((2, _kernels.N_EXPONENTS), np.int64),
+        )
+        return GradientStore(
+            first=samples.first,
+            weight=np.empty(0) if samples.weight is None else np.ascontiguousarray(samples.weight),
+            is_validation=samples.is_validation,
+            fixed_magnitudes=self._weight_magnitudes if objective.loss.link == "logit" else None,
+            is_drawn=np.empty(len(samples.target), np.bool_),
+            contributions=self._contributions,
+            sums=sums,
+        )
+
+    def describe(self, objective: Any, n_nodes: int) -> BoostedBlock:
+        """Return the arrays of a block that has started trees, with room for ``n_nodes`` nodes."""
+        store = self._make_store(objective)
+        return BoostedBlock(self.locate(n_nodes), self.raw_predictions, self._targets, store)
 
     def _evaluate_in_python(self, loss: Loss, store: GradientStore) -> None:
         n_trees, n_rows = self.raw_predictions.shape
@@ -255,19 +288,22 @@ class BoostingBlockState(TreeBlockState):
         coarsely. Only small weights call for more precision.
         """
         weight = np.empty(0) if self.samples.weight is None else self.samples.weight
-        with np.errstate(over="ignore"):  # `BoostingSums.stats` reports that.
+        with np.errstate(over="ignore"):  # `BoostingSums.choose_scales` reports that.
             largest = np.outer(weight, [1.0, _MAX_LOG_LOSS_HESSIAN]).astype(np.float32)
-        return _count_magnitudes(largest.ravel().view(np.int32))
+        counts = np.zeros((2, _kernels.N_EXPONENTS), np.int64)
+        _kernels.count_exponents(largest.ravel().view(np.int32), counts)
+        return counts
 
-    def quantize(self, scales: NDArray[Any]) -> None:
-        """Convert the gradients and hessians to packed integers in place, once per batch.
+    @property
+    def unrounded(self) -> UnroundedBlock:
+        """The gradients, while they are not quantized."""
+        return UnroundedBlock(self._contributions, self.samples.first)
 
-        They stay floats if ``scales`` come from `GradientScale.unpacked`.
-        """
-        is_packed = scales[0]["hessian_bits"] > 0
-        if is_packed and not self._is_quantized:
-            _kernels.quantize_gradients(self._contributions, self.samples.first, self._seed, scales)
-        self._is_quantized = True
+    def quantize(self, scales: NDArray[Any], start: StartTrees) -> None:
+        """Convert the gradients and hessians to packed integers in place, once per batch."""
+        if not self.is_quantized:
+            _kernels.quantize_gradients(*self.unrounded, get_rounding_seed(start), scales)
+            self.is_quantized = True
 
     def bin_residuals(
         self, leaves: NDArray[np.int64], upper: NDArray[np.int64]
@@ -289,6 +325,56 @@ class BoostingBlockState(TreeBlockState):
         for (start, stop), upper_bits in zip(spans, upper, strict=True):
             upper_of_sample[self.sample_indices[0, start:stop]] = upper_bits
         return bin_digits(ranks, upper_of_sample)
+
+
+@dataclass(frozen=True)
+class StartBoostedTrees(StartTrees):
+    """Starts the trees on all open blocks of a process in one call, if that needs no Python."""
+
+    objective: BoostingObjective
+
+    is_aggregate = True
+
+    @property
+    def takes_open_states(self) -> bool:
+        is_compiled = compiled_loss(self.objective.loss) is not None
+        return is_compiled and self.objective.scorer is None and self.last is not None
+
+    def evaluate_shard(
+        self, n_blocks: int, blocks: Iterable[Block], worker: str
+    ) -> ShardResult[Any]:
+        watch = Stopwatch()
+        if (opened := get_open_states(blocks)) is not None:
+            with lock_states(opened.states):
+                if all(state.can_follow(self) for state in opened.states):
+                    return ShardResult(self._start_all(n_blocks, opened), watch.seconds, worker)
+        return super().evaluate_shard(n_blocks, blocks, worker)
+
+    def _start_all(self, n_blocks: int, opened: OpenStates) -> list[tuple[Node, Any]]:
+        states: Sequence[BoostingBlockState] = opened.states
+        loss = compiled_loss(self.objective.loss)
+        assert self.last is not None
+        assert loss is not None
+        splits = self.last.splits
+        runs = cover_blocks(n_blocks, opened.numbers)
+        blocks = [state.describe(self.objective, splits.n_nodes) for state in states]
+        with lock_predictions(states):
+            _kernels.finish_and_start_trees(
+                blocks,
+                layout=states[0].layout,
+                n_done=count_applied_splits(states, splits),
+                splits=splits,
+                last=self.last,
+                loss=loss,
+                subsample=self.objective.get_subsample(self.n_finished // self.last.n_trees),
+                run_edges=[0, *(run.stop for run in runs)],
+                n_threads=opened.n_threads,
+            )
+            for state in states:
+                state.n_splits = 0
+                state.is_quantized = False
+                state.n_finished = self.n_finished
+        return [(run.node, blocks[run.start].store.sums) for run in runs]
 
 
 @dataclass(frozen=True, slots=True)
@@ -315,20 +401,31 @@ class BuildHistograms(HistogramQuery[Histograms]):
 
     is_aggregate = True
 
-    def _build(
-        self, states: Sequence[BoostingBlockState], blocks: Sequence[BlockArrays]
-    ) -> Histograms:
-        return self._sum(states, blocks, states[0].layout)
+    @property
+    def takes_open_states(self) -> bool:
+        return True
 
-    def _sum(
-        self, states: Sequence[BoostingBlockState], blocks: Sequence[BlockArrays], layout: BinLayout
-    ) -> Histograms:
-        """Build the histograms of the requested nodes over all blocks."""
-        for state in states:
-            state.quantize(self.scales)
-        shape = len(self.nodes), 3, int(layout.offsets[-1])
-        sums = states[0].buffer_pool.empty(shape, self.dtype)
-        _kernels.build_histograms(blocks, layout, self.scales, self.nodes, sums)
+    @property
+    def seed(self) -> int:
+        """The seed for the rounding of the gradients."""
+        return get_rounding_seed(self.start)
+
+    def _allocate(self, state: BoostingBlockState, layout: BinLayout) -> Integers:
+        return state.buffer_pool.empty((len(self.nodes), 3, int(layout.offsets[-1])), self.dtype)
+
+    def _build_level(self, states: Sequence[BoostingBlockState], n_threads: int) -> Histograms:
+        splits = self.splits
+        layout = states[0].layout
+        sums = self._allocate(states[0], layout)
+        n_done = count_applied_splits(states, splits)
+        blocks = [state.locate(splits.n_nodes) for state in states]
+        unrounded = [state.unrounded for state in states if not state.is_quantized]
+        for state in states:  # If the kernel fails half way, the trees have to be started again.
+            state.n_splits = NOT_GROWING
+        _kernels.build_level(self, blocks, n_done, unrounded, layout, sums, n_threads)
+        for state, n_applied in zip(states, n_done, strict=True):
+            state.is_quantized = True
+            state.n_splits = splits.first + max(n_applied, len(splits.table))
         return Histograms(sums)
 
 
@@ -345,12 +442,17 @@ class BuildResidualHistograms(BuildHistograms):
 
     is_aggregate = True
 
-    def _build(
-        self, states: Sequence[BoostingBlockState], blocks: Sequence[BlockArrays]
-    ) -> Histograms:
+    @property
+    def takes_open_states(self) -> bool:
+        return False  # The residuals are binned by NumPy, which needs a thread for each shard.
+
+    def _build_level(self, states: Sequence[BoostingBlockState], n_threads: int) -> Histograms:
         # The kernel reads the bins of the residuals in place of the blocks' data.
         of_residuals = []
-        for state, block in zip(states, blocks, strict=True):
+        for state, block in zip(states, partition_blocks(states, self.splits), strict=True):
+            state.quantize(self.scales, self.start)
             bins = state.bin_residuals(self.nodes[:, 0], self.upper)
             of_residuals.append(block._replace(dense=DenseBins(bins), sparse=None))
-        return self._sum(states, of_residuals, DIGIT_LAYOUT)
+        sums = self._allocate(states[0], DIGIT_LAYOUT)
+        _kernels.build_histograms(of_residuals, DIGIT_LAYOUT, self.scales, self.nodes, sums)
+        return Histograms(sums)

@@ -157,11 +157,52 @@ class FlatTrees(NamedTuple):
     children: NDArray[np.int64]
     bitset_starts: NDArray[np.int64]  # `Trees.rules`, whose name is a key in saved models
     bitsets: NDArray[np.uint64]  # `Trees.words`
+    values: Array
+    gains: Array
+    weights: Array
+    lengths: NDArray[np.int64]  # how many trees, nodes and words the kernels have written
+
+    @classmethod
+    def allocate(cls, n_trees: int, n_nodes: int, table: NodeTable) -> FlatTrees:
+        """Return room for so many trees and nodes, whose values and splits are like a table's."""
+        node_ids, columns, children, bitset_starts = np.empty((4, n_nodes), np.int64)
+        gains, weights = np.empty((2, n_nodes))
+        return cls(
+            roots=np.empty(n_trees, np.int64),
+            node_ids=node_ids,
+            columns=columns,
+            children=children,
+            bitset_starts=bitset_starts,
+            bitsets=np.empty((n_trees + n_nodes) // 2 * table.bitsets.shape[1], np.uint64),
+            values=np.empty((n_nodes, table.values.shape[1])),
+            gains=gains,
+            weights=weights,
+            lengths=np.zeros(3, np.int64),
+        )
 
     @property
     def is_leaf(self) -> NDArray[np.bool_]:
-        """Which nodes are leaves. A leaf is marked by being its own child."""
-        return np.asarray(self.children == np.arange(len(self.children)))
+        """Which of the written nodes are leaves. A leaf is marked by being its own child."""
+        _, n_nodes, _ = self.lengths
+        return np.asarray(self.children[:n_nodes] == np.arange(n_nodes))
+
+    def select_node_ids(self, is_selected: NDArray[np.bool_]) -> NDArray[np.int64]:
+        """Return the indices in the grower's table of some of the written nodes."""
+        return self.node_ids[: len(is_selected)][is_selected]
+
+    def to_trees(self, outputs: NDArray[np.int64]) -> Trees:
+        """Return the written trees, given the first of the model's outputs that each predicts."""
+        n_trees, n_nodes, n_words = self.lengths.tolist()
+        return Trees(
+            roots=np.column_stack([self.roots[:n_trees], outputs]),
+            columns=self.columns[:n_nodes],
+            children=self.children[:n_nodes],
+            rules=self.bitset_starts[:n_nodes],
+            words=self.bitsets[:n_words],
+            values=squeeze_outputs(self.values[:n_nodes]),
+            gains=self.gains[:n_nodes],
+            weights=self.weights[:n_nodes],
+        )
 
 
 class TreeGrower:
@@ -201,21 +242,13 @@ class TreeGrower:
         )
         self._splits = np.empty((capacity // 2, 3), np.int32)
         self._bitsets = np.empty((capacity // 2, n_words), np.uint64)
-        self._n_nodes = self.n_trees + self.n_trees % 2  # Left children get even indices.
+        self._n_nodes = 0
         self._n_splits = 0
         self._selections = np.zeros(self.n_trees, np.int64)
         self.n_known = 0  # how many of the `splits` the blocks received in earlier steps
-        self.pending = np.arange(self.n_trees, dtype=np.int64)
-        self._init_roots(paths, max_value)
-
-    def _init_roots(self, paths: NDArray[np.uint64], max_value: float) -> None:
-        """Fill the first rows of the table: node t is the root of tree t."""
-        roots = self.table.nodes[: self.n_trees]
-        roots["tree"] = np.arange(self.n_trees)
-        roots["path"] = paths
-        roots["can_split"] = True
-        roots["lower"] = -max_value
-        roots["upper"] = max_value
+        growth = self._pack(pending=np.empty(0, np.int64))
+        _kernels.plant_roots(growth, paths, max_value)
+        self.pending = self._unpack(growth)
 
     @property
     def splits(self) -> Splits:
@@ -282,25 +315,17 @@ class TreeGrower:
         self._n_nodes, self._n_splits, n_pending = growth.lengths.tolist()
         return growth.pending[:n_pending]
 
-    def _flatten(self) -> FlatTrees:
+    def _flatten(self, shrinkage: float = 1.0) -> FlatTrees:
         """Return the trees as flat arrays in breadth-first order, without the displaced splits."""
-        max_nodes = self.n_trees + 2 * self._n_splits
-        max_words = (self.n_trees + self._n_splits) * self._parameters.layout.max_words
-        # The kernel fills these arrays, and reports in `lengths` how much of them it has used.
-        roots = np.empty(self.n_trees, np.int64)
-        node_fields = np.empty((4, max_nodes), np.int64)
-        bitsets = np.empty(max_words, np.uint64)
-        lengths = np.empty(2, np.int64)
-        room = FlatTrees._make([roots, *node_fields, bitsets])
-        _kernels.flatten_trees(self._pack(self.pending), room, lengths)
-        n_nodes, n_words = lengths.tolist()
-        return FlatTrees._make([roots, *node_fields[:, :n_nodes], bitsets[:n_words]])
+        flat = FlatTrees.allocate(self.n_trees, self.n_trees + 2 * self._n_splits, self.table)
+        _kernels.flatten_trees(self._pack(self.pending), shrinkage, flat)
+        return flat
 
     @property
     def leaves(self) -> NDArray[np.int64]:
         """Node indices of the leaves of the finished trees."""
         flat = self._flatten()
-        return flat.node_ids[flat.is_leaf]
+        return flat.select_node_ids(flat.is_leaf)
 
     def set_leaf_values(self, leaf_values: Array) -> None:
         """Overwrite the values of the ``leaves``.
@@ -315,7 +340,7 @@ class TreeGrower:
         """Give each parent the mean of its children, then clip the values from the top down."""
         nodes, values, _ = self.table
         flat = self._flatten()
-        parents = flat.node_ids[~flat.is_leaf]
+        parents = flat.select_node_ids(~flat.is_leaf)
         for parent in parents[::-1].tolist():  # Children come before their parents.
             left = nodes["children"][parent]
             children = slice(left, left + 2)
@@ -330,30 +355,18 @@ class TreeGrower:
         ``outputs[t]`` is the first of the model's outputs that tree t predicts. Splits that were
         made early but later displaced by better ones are pruned.
         """
-        flat = self._flatten()
-        nodes = self.table.nodes
-        values = shrinkage * self.table.values[flat.node_ids]
+        flat = self._flatten(shrinkage)
         is_leaf = flat.is_leaf
-        trees = Trees(
-            roots=np.column_stack([flat.roots, outputs]),
-            columns=flat.columns,
-            children=flat.children,
-            rules=flat.bitset_starts,
-            words=flat.bitsets,
-            values=squeeze_outputs(values),
-            gains=np.where(is_leaf, 0.0, nodes["gain"][flat.node_ids]),
-            weights=nodes["n_samples"][flat.node_ids],
-        )
-        leaves = flat.node_ids[is_leaf]
+        leaves = flat.select_node_ids(is_leaf)
         grown = GrownTrees(
             n_trees=self.n_trees,
             splits=self.splits,
             n_known=self.n_known,
             leaves=leaves,
-            outputs=outputs[nodes["tree"][leaves]],
-            values=values[is_leaf],
+            outputs=outputs[self.table.nodes["tree"][leaves]],
+            values=flat.values[: len(is_leaf)][is_leaf],
         )
-        return trees, grown
+        return flat.to_trees(outputs), grown
 
 
 def with_siblings(node_ids: NDArray[np.int64]) -> NDArray[np.int64]:

@@ -81,7 +81,12 @@ from dask_dml.ensemble._foreign_names import (
     explains_foreign_names,
     refuse_foreign_names,
 )
-from dask_dml.ensemble._gradients import BoostingBlockState, BoostingObjective, SplitSettings
+from dask_dml.ensemble._gradients import (
+    BoostingBlockState,
+    BoostingObjective,
+    InteractionGroups,
+    SplitSettings,
+)
 from dask_dml.ensemble._predictor import Ensemble, Trees
 from dask_dml.ensemble._solver import TrainingSetup
 from dask_dml.errors import DataError, DataWarning, FitError, IncompatibleError
@@ -466,17 +471,17 @@ class BaseHistGradientBoosting(TreeEstimator):
             l1_regularization=float(self.l1_regularization),
             l2_regularization=float(self.l2_regularization),
             min_samples_leaf=float(min_samples_leaf),
-            min_hessian_leaf=float(self.min_hessian_leaf),
             min_gain=float(self.min_gain_to_split),
             tree_feature_fraction=float(self.max_features_per_tree),
             node_feature_fraction=float(self.max_features),
             max_thresholds=float(self.max_thresholds or math.inf),
+            interaction_groups=self._get_interaction_groups(binner),
         )
         has_closed_form_baseline = isinstance(loss, DevianceLoss) or loss.link == "logit"
         return BoostingSettings(
             splits=splits,
             learning_rate=self.learning_rate,
-            interaction_groups=self._get_interaction_groups(binner),
+            min_hessian_leaf=float(self.min_hessian_leaf),
             is_baseline_exact=has_closed_form_baseline and not self._has_offset,
         )
 
@@ -647,15 +652,19 @@ class BaseHistGradientBoosting(TreeEstimator):
             )
         self._check_target(val_summary)
 
-    def _get_interaction_groups(self, binner: Binner) -> tuple[frozenset[int], ...]:
+    def _get_interaction_groups(self, binner: Binner) -> InteractionGroups | None:
         """Return `interaction_cst` as sets of feature indices, numbered as in the binned data."""
         if self.interaction_cst is None:
-            return ()
+            return None
         groups = _parse_interaction_cst(self.interaction_cst, binner.n_features)
 
         # The binner reorders the features, and drops those that cannot be split.
         positions = {int(column): position for position, column in enumerate(binner.columns)}
-        return tuple(frozenset(positions[c] for c in group if c in positions) for group in groups)
+        kept = [[positions[c] for c in group if c in positions] for group in groups]
+        return InteractionGroups(
+            starts=np.cumsum([0, *map(len, kept)], dtype=np.int64),
+            features=np.array([feature for group in kept for feature in group], np.int64),
+        )
 
     def _check_arguments(self) -> None:
         super()._check_arguments()

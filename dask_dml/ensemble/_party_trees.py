@@ -39,6 +39,7 @@ from dask_dml.ensemble._block_state import (
     Partition,
     SparseBins,
     StartTrees,
+    partition_blocks,
 )
 from dask_dml.ensemble._gradients import (
     BoostingBlockState,
@@ -182,7 +183,7 @@ class _TargetState(BoostingBlockState):
 
 
 def _count_gradient_words(scales: NDArray[Any]) -> int:
-    """Return how many int32 a row's gradient and hessian take; see `GradientScale.unpacked`."""
+    """Return how many int32 a row's gradient and hessian take; see `choose_scales`."""
     return 1 if scales[0]["hessian_bits"] else 2
 
 
@@ -192,12 +193,12 @@ class _ListGradients(HistogramQuery[Any]):
 
     scales: NDArray[Any]
 
-    def _build(
-        self, states: Sequence[BoostingBlockState], blocks: Sequence[BlockArrays]
+    def _build_level(
+        self, states: Sequence[BoostingBlockState], n_threads: int
     ) -> NDArray[np.int32]:
         (state,) = states
-        ((partition, contributions, *_),) = blocks
-        state.quantize(self.scales)
+        ((partition, contributions, *_),) = partition_blocks(states, self.splits)
+        state.quantize(self.scales, self.start)
         n_words = _count_gradient_words(self.scales)
         spans = partition.spans[self.nodes[:, 0], _kernels.IN_BAG]
         lists = [np.diff(spans).ravel()]

@@ -125,6 +125,20 @@ class Trees:
             weights=self.weights[nodes],
         )
 
+    def head(self, n_trees: int) -> Self:
+        """Return the first trees, without copying them."""
+        n_nodes, n_words = self._locate(n_trees)
+        return type(self)(
+            roots=self.roots[:n_trees],
+            columns=self.columns[:n_nodes],
+            children=self.children[:n_nodes],
+            rules=self.rules[:n_nodes],
+            words=self.words[:n_words],
+            values=self.values[:n_nodes],
+            gains=self.gains[:n_nodes],
+            weights=self.weights[:n_nodes],
+        )
+
     def _locate(self, tree: int) -> tuple[int, int]:
         """Return the index of a tree's first node, and where its bitsets start in ``words``.
 

@@ -29,7 +29,7 @@ if TYPE_CHECKING:  # Workers import this module, and do without scikit-learn.
 # Each thread of a worker needs three times as much, in order to add them up.
 MAX_HISTOGRAM_BYTES = 2**24
 # The smallest split gain typically shrinks by this factor from one tree to the next.
-_GAIN_DECAY = 0.92
+GAIN_DECAY = 0.92
 
 
 class TrainingSetup(NamedTuple):
@@ -99,6 +99,7 @@ class EnsembleSolver(Solver[EnsembleState]):
     """
 
     uses_blas = False
+    _start_type = StartTrees
 
     def __init__(
         self,
@@ -134,7 +135,8 @@ class EnsembleSolver(Solver[EnsembleState]):
 
     def start_trees(self, state: EnsembleState) -> StartTrees:
         """Return the query that brings the blocks up to ``state``, and starts the next batch."""
-        return StartTrees(self._get_objective(state), len(state.trees), state.trees, self._last)
+        objective: Any = self._get_objective(state)
+        return self._start_type(objective, len(state.trees), state.trees, self._last)
 
     def ask(self, state: EnsembleState) -> Query[Any]:
         """Ask to start a batch of trees or, while one is growing, for its next histograms."""
@@ -155,11 +157,14 @@ class EnsembleSolver(Solver[EnsembleState]):
         self, trees: Trees, n_trees: int, final_fraction: float, n_values: int, max_value: float
     ) -> TreeGrower:
         """Create the grower of the ``n_trees`` trees that follow ``trees``; see `TreeGrower`."""
-        expected_min_gain = _GAIN_DECAY * trees.last_min_gain
+        expected_min_gain = GAIN_DECAY * trees.last_min_gain
         limits = self._parameters.get_limits(expected_min_gain, final_fraction)
-        tree_numbers = np.arange(len(trees), len(trees) + n_trees)
-        seeds = rank_rows(tree_numbers, self._seed)  # a hash of each number
-        return TreeGrower(self._parameters, limits, seeds, n_values=n_values, max_value=max_value)
+        paths = self._hash_trees(len(trees), n_trees)
+        return TreeGrower(self._parameters, limits, paths, n_values=n_values, max_value=max_value)
+
+    def _hash_trees(self, first: int, n_trees: int) -> NDArray[np.uint64]:
+        """Return the `Node.path` of the roots of some consecutive trees."""
+        return rank_rows(np.arange(first, first + n_trees), self._seed)
 
     def _add_batch(self, state: EnsembleState, trees: Trees, grown: GrownTrees) -> EnsembleState:
         """Add finished trees. The next query tells the blocks about them, and ends the round."""

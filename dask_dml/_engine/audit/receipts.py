@@ -77,6 +77,15 @@ class ReceiptQuery(QueryWrapper[SumWithReceipts]):
 
     is_aggregate = of_inner("is_aggregate")
 
+    @property
+    def takes_open_states(self) -> bool:
+        return self.inner.takes_open_states and self._wants_only_sums
+
+    @property
+    def _wants_only_sums(self) -> bool:
+        request = self.request
+        return request.expects_finite and not request.sampled and not request.covers_each_shard
+
     def evaluate_shard(
         self, n_blocks: int, blocks: Iterable[Block], worker: str
     ) -> ShardResult[SumWithReceipts]:
@@ -103,6 +112,8 @@ class ReceiptQuery(QueryWrapper[SumWithReceipts]):
         self, n_blocks: int, blocks: Iterable[Block], worker: str, one_by_one: bool
     ) -> tuple[ShardResult[Any], list[Receipt]]:
         """Evaluate blocks alone if they may need a receipt, and others together, for speed."""
+        if self._wants_only_sums and not one_by_one:
+            return compute_sums(self.inner, n_blocks, blocks, worker), []
         watch = Stopwatch()
         total: TreeSum[Any] = TreeSum(n_blocks)
         receipts: list[Receipt] = []

@@ -2,8 +2,6 @@
 
 #include <cmath>
 
-#include "trees/packed_sums.h"
-
 namespace dml {
 namespace {
 
@@ -25,21 +23,24 @@ ALWAYS_INLINE IntegerSums<int64_t> read_sample(
     };
 }
 
-// Like `PackedSums::add_node`, but slower, and also for sparse blocks and unpacked gradients.
+}  // namespace
+
 template <class Int>
-void add_any_node(
-    const std::vector<Block>& blocks,
+void build_any_histogram(
+    const std::vector<BlockRows>& samples,
     const BinLayout layout,
-    Index node_id,
     Index tree,
     GradientScale scale,
     View<Int, 2> histogram
 ) {
+    histogram.fill(0);
     const Bins<Int> bins(histogram, 0, layout.total_bins());
     IntegerSums<int64_t> total;
-    for (const Block& block : blocks) {
+    for (const BlockRows& each : samples) {
+        const Block& block = *each.block;
         const View<const int32_t> contributions = block.contributions[tree];
-        for (const Index i : block.partition.samples(node_id, IN_BAG)) {
+        for (Index position = 0; position < each.rows.size(); position++) {
+            const Index i = each.rows[position];
             const IntegerSums<int64_t> sums = read_sample(contributions, scale, i);
             const auto add = [&](Index b) {
                 bins.add(checked_index("bins", b, bins.size()), sums);
@@ -76,54 +77,7 @@ void add_any_node(
     }
 }
 
-}  // namespace
-
-template <class Int>
-void build_histograms(
-    const std::vector<Block>& blocks,
-    const BinLayout& layout,
-    View<const GradientScale> scales,
-    View<const int64_t, 2> nodes,
-    View<Int, 3> histograms
-) {
-    const Index n_nodes = nodes.shape(0);
-    layout.check();
-    require_shape("nodes", nodes, {n_nodes, N_REQUEST_FIELDS});
-    require_shape("histograms", histograms, {n_nodes, N_HISTOGRAM_ROWS, layout.total_bins()});
-    bool are_all_dense = true;
-    for (const Block& block : blocks) {
-        block.check(layout);
-        require_shape("contributions", block.contributions, {scales.size(), 2 * block.n_samples()});
-        are_all_dense &= block.dense.has_value();
-    }
-
-    std::optional<PackedSums> packed_sums;
-    for (Index i = 0; i < n_nodes; i++) {
-        const Index node_id = nodes(i, REQUEST_NODE);
-        const Index tree = nodes(i, REQUEST_TREE);
-        const GradientScale scale = get_scale(scales, tree);
-        histograms[i].fill(0);
-        if (!are_all_dense || !scale.is_packed()) {
-            add_any_node(blocks, layout, node_id, tree, scale, histograms[i]);
-            continue;
-        }
-        if (!packed_sums) {
-            packed_sums.emplace(layout);
-        }
-        packed_sums->add_node(blocks, node_id, tree, scale, histograms[i]);
-    }
-}
-
-// `grow_trees` calls these too.
-template decltype(build_histograms<int32_t>) build_histograms<int32_t>;
-template decltype(build_histograms<int64_t>) build_histograms<int64_t>;
-
-void bind_histograms(Module& module) {
-    module.add_constant("HESSIANS", HESSIANS);
-    module.add_constant("COUNT_BITS", COUNT_BITS);
-    module.add_kernel<build_histograms<int32_t>, build_histograms<int64_t>>(
-        "build_histograms", "blocks, layout, scales, nodes, histograms"
-    );
-}
+template decltype(build_any_histogram<int32_t>) build_any_histogram<int32_t>;
+template decltype(build_any_histogram<int64_t>) build_any_histogram<int64_t>;
 
 }  // namespace dml

@@ -82,14 +82,27 @@ struct Bins {
     }
 };
 
-// Overwrite `histograms` (m, 3, bins) with those of the in-bag samples of m requested `nodes`.
 template <class Int>
-void build_histograms(
-    const std::vector<Block>& blocks,
-    const BinLayout& layout,
-    View<const GradientScale> scales,
-    View<const int64_t, 2> nodes,
-    View<Int, 3> histograms
+void add_histogram_row(View<Int> sums, View<Int> added) {
+    for (Index i = 0; i < sums.size(); i++) {
+        sums[i] = wrapping_add(sums[i], added[i]);
+    }
+}
+
+// Some of a node's in-bag samples, which lie in one block.
+struct BlockRows {
+    const Block* block;
+    View<const int32_t> rows;
+};
+
+// Like `PackedSums::build_histogram`, but slower, and also for sparse blocks and unpacked gradients.
+template <class Int>
+void build_any_histogram(
+    const std::vector<BlockRows>& samples,
+    BinLayout layout,
+    Index tree,
+    GradientScale scale,
+    View<Int, 2> histogram
 );
 
 }  // namespace dml

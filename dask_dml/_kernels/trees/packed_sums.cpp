@@ -113,28 +113,25 @@ View<uint64_t> PackedSums::get_sums(Index feature) const {
 }
 
 template <class Int>
-void PackedSums::add_node(
-    const std::vector<Block>& blocks,
-    Index node_id,
-    Index tree,
-    GradientScale scale,
-    View<Int, 2> histogram
+void PackedSums::build_histogram(
+    const std::vector<BlockRows>& samples, Index tree, GradientScale scale, View<Int, 2> histogram
 ) {
     Index n_unflushed = 0;
-    for (const Block& block : blocks) {
-        Samples rest{block.partition.samples(node_id, IN_BAG), block.contributions[tree], scale};
+    bool is_first = true;
+    for (const auto& [block, rows] : samples) {
+        Samples rest{rows, block->contributions[tree], scale};
         while (rest.size() > 0) {
             if (n_unflushed == FLUSH_SAMPLES) {
-                flush(scale, histogram);
+                flush(scale, std::exchange(is_first, false), histogram);
                 n_unflushed = 0;
             }
             const Index n_samples = std::min(FLUSH_SAMPLES - n_unflushed, rest.size());
-            add_samples(*block.dense, rest.slice(0, n_samples));
+            add_samples(*block->dense, rest.slice(0, n_samples));
             n_unflushed += n_samples;
             rest = rest.slice(n_samples, rest.size());
         }
     }
-    flush(scale, histogram);
+    flush(scale, is_first, histogram);
 }
 
 void PackedSums::add_samples(const DenseBins& bins, Samples samples) {
@@ -245,7 +242,7 @@ void PackedSums::add_wide_feature(const DenseBins& bins, Index feature, const Sa
 }
 
 template <class Int>
-void PackedSums::flush(GradientScale scale, View<Int, 2> histogram) {
+void PackedSums::flush(GradientScale scale, bool is_first, View<Int, 2> histogram) {
     const Index hessian_bits = scale.hessian_width() + COUNT_BITS;
     const Index gradient_shift = hessian_bits + COUNT_BITS;
     const int64_t hessian_mask = (int64_t{1} << hessian_bits) - 1;
@@ -255,18 +252,19 @@ void PackedSums::flush(GradientScale scale, View<Int, 2> histogram) {
         for (Index b = 0; b < bins.size(); b++) {
             const int64_t sum = sums[b];
             sums[b] = 0;
-            bins.add(
-                b, {sum >> gradient_shift, (sum >> COUNT_BITS) & hessian_mask, sum & FLUSH_SAMPLES}
-            );
+            const IntegerSums<Int> before = is_first ? IntegerSums<Int>() : bins[b];
+            bins.gradients[b] = wrapping_add(before.gradients, sum >> gradient_shift);
+            bins.hessians[b] = wrapping_add(before.hessians, (sum >> COUNT_BITS) & hessian_mask);
+            bins.counts[b] = wrapping_add(before.count, sum & FLUSH_SAMPLES);
         }
     }
 }
 
-template void PackedSums::add_node(
-    const std::vector<Block>&, Index, Index, GradientScale, View<int32_t, 2>
+template void PackedSums::build_histogram(
+    const std::vector<BlockRows>&, Index, GradientScale, View<int32_t, 2>
 );
-template void PackedSums::add_node(
-    const std::vector<Block>&, Index, Index, GradientScale, View<int64_t, 2>
+template void PackedSums::build_histogram(
+    const std::vector<BlockRows>&, Index, GradientScale, View<int64_t, 2>
 );
 
 }  // namespace dml

@@ -6,22 +6,16 @@
 
 namespace dml {
 
-constexpr Index COUNT_BITS = 13;
-
 // From its high to its low bits, a *packed sum* has the gradients, the hessians and the count of a
 // bin, so a single addition updates all three. `GradientScale` keeps it from overflowing.
 class PackedSums {
   public:
     explicit PackedSums(const BinLayout& layout);
 
-    // Add the in-bag samples of a node to its histogram.
+    // Overwrite a histogram with that of some samples of a tree.
     template <class Int>
-    void add_node(
-        const std::vector<Block>& blocks,
-        Index node_id,
-        Index tree,
-        GradientScale scale,
-        View<Int, 2> histogram
+    void build_histogram(
+        const std::vector<BlockRows>& samples, Index tree, GradientScale scale, View<Int, 2> histogram
     );
 
   private:
@@ -36,9 +30,9 @@ class PackedSums {
     void add_gathered(View<const uint8_t, 2> rows, Samples samples);
     void add_wide_feature(const DenseBins& bins, Index feature, Samples samples);
 
-    // Add the packed sums to a histogram, and zero them.
+    // Add the packed sums to a histogram, or overwrite it with the first ones, and zero them.
     template <class Int>
-    void flush(GradientScale scale, View<Int, 2> histogram);
+    void flush(GradientScale scale, bool is_first, View<Int, 2> histogram);
 
     BinLayout layout_;
     Buffer<uint64_t> sums_;

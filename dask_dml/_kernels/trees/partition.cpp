@@ -6,8 +6,6 @@
 #include <climits>
 #include <numeric>
 
-#include "trees/bits.h"
-
 #ifdef __AVX2__
 #include <immintrin.h>
 #endif
@@ -20,37 +18,6 @@ void set_span(const Partition& partition, Index node_id, Group group, Index star
     const View<int64_t> span = partition.spans[checked_index("nodes", node_id, n_nodes)][group];
     span[START] = start;
     span[STOP] = stop;
-}
-
-// Put all samples into the root of each tree, with the in-bag samples first.
-//
-// `is_drawn` has one row for each tree, or a single row that applies to all of them.
-void init_sample_indices(View<const bool, 2> is_drawn, const Partition& partition) {
-    const Index n_samples = partition.n_samples();
-    const bool is_shared = is_drawn.shape(0) == 1;
-    partition.check();
-    require_shape("is_drawn", is_drawn, {is_shared ? 1 : partition.n_trees(), n_samples});
-    require(n_samples <= INT32_MAX, "a block has too many samples");
-
-    for (Index tree = 0; tree < partition.n_trees(); tree++) {
-        const View<const bool> drawn = is_drawn[is_shared ? 0 : tree];
-        const View<int32_t> rows = partition.sample_indices[tree];
-        const bool are_all_drawn = n_samples == 0 || !std::memchr(drawn.bytes(), 0, n_samples);
-        Index left = are_all_drawn ? n_samples : 0;
-        Index right = n_samples - 1;
-        std::iota(rows.begin(), rows.begin() + left, 0);
-        for (Index i = left; i < n_samples; i++) {
-            const bool is_in_bag = drawn[i];
-            rows[left] = i;
-            rows[right] = i;
-            left += is_in_bag;
-            right -= !is_in_bag;
-        }
-        const Index root = tree;
-        const Index start = tree * n_samples;
-        set_span(partition, root, IN_BAG, start, start + left);
-        set_span(partition, root, OUT_OF_BAG, start + left, start + n_samples);
-    }
 }
 
 #ifdef __AVX2__
@@ -174,23 +141,44 @@ void partition_samples(
     Splits splits,
     View<int32_t> scratch
 ) {
-    const Index n_splits = splits.size();
-    require_shape("table", splits.table, {n_splits, N_SPLIT_FIELDS});
-    require_shape("bitsets", splits.bitsets, {n_splits, count_words(layout.check())});
+    splits.check(layout);
     require(n_done.size() == blocks.size(), "n_done must have a number for each block");
     for (size_t i = 0; i < blocks.size(); i++) {
         blocks[i].check(layout);
-        const Index first = std::clamp(n_done[i], Index{0}, n_splits);
-        const Splits rest{
-            splits.table.slice(first, n_splits), splits.bitsets.slice(first, n_splits)
-        };
-        apply_splits(blocks[i], layout, rest, scratch);
+        apply_splits(blocks[i], layout, splits.after(n_done[i]), scratch);
     }
 }
 
-// Add each leaf's values to the raw predictions (K, n) of its samples, from `first_group` on.
-//
-// The values of a leaf belong to consecutive outputs, starting at its entry in `outputs`.
+}  // namespace
+
+void init_sample_indices(View<const bool, 2> is_drawn, const Partition& partition) {
+    const Index n_samples = partition.n_samples();
+    const bool is_shared = is_drawn.shape(0) == 1;
+    partition.check();
+    require_shape("is_drawn", is_drawn, {is_shared ? 1 : partition.n_trees(), n_samples});
+    require(n_samples <= INT32_MAX, "a block has too many samples");
+
+    for (Index tree = 0; tree < partition.n_trees(); tree++) {
+        const View<const bool> drawn = is_drawn[is_shared ? 0 : tree];
+        const View<int32_t> rows = partition.sample_indices[tree];
+        const bool are_all_drawn = n_samples == 0 || !std::memchr(drawn.bytes(), 0, n_samples);
+        Index left = are_all_drawn ? n_samples : 0;
+        Index right = n_samples - 1;
+        std::iota(rows.begin(), rows.begin() + left, 0);
+        for (Index i = left; i < n_samples; i++) {
+            const bool is_in_bag = drawn[i];
+            rows[left] = i;
+            rows[right] = i;
+            left += is_in_bag;
+            right -= !is_in_bag;
+        }
+        const Index root = tree;
+        const Index start = tree * n_samples;
+        set_span(partition, root, IN_BAG, start, start + left);
+        set_span(partition, root, OUT_OF_BAG, start + left, start + n_samples);
+    }
+}
+
 void add_leaf_values(
     const Partition& partition,
     Group first_group,
@@ -224,8 +212,6 @@ void add_leaf_values(
         }
     }
 }
-
-}  // namespace
 
 void apply_splits(
     const Block& block, const BinLayout& layout, Splits splits, View<int32_t> scratch

@@ -179,35 +179,74 @@ void check_and_split_best_nodes(const Growth& growth) {
     split_best_nodes(growth);
 }
 
-// See `FlatTrees` in ensemble/_grower.py.
-struct FlatTrees {
-    View<int64_t> roots;
-    View<int64_t> node_ids;
-    View<int64_t> columns;
-    View<int64_t> children;
-    View<int64_t> bitset_starts;
-    View<uint64_t> bitsets;
-    FIELDS(roots, node_ids, columns, children, bitset_starts, bitsets)
-};
+}  // namespace
 
-// How much of the arrays of `FlatTrees` is filled.
-enum FlatLength : Index { N_FLAT_NODES, N_FLAT_WORDS, N_FLAT_LENGTHS };
+void FlatTrees::check(const NodeTable& table) const {
+    const Index capacity = node_ids.size();
+    require_shape("columns", columns, {capacity});
+    require_shape("children", children, {capacity});
+    require_shape("bitset_starts", bitset_starts, {capacity});
+    require_shape("values", values, {capacity, table.values.shape(1)});
+    require_shape("gains", gains, {capacity});
+    require_shape("weights", weights, {capacity});
+    require_shape("lengths", lengths, {N_FLAT_LENGTHS});
+    checked_index("lengths", lengths[N_FLAT_TREES], roots.size() + 1);
+    checked_index("lengths", lengths[N_FLAT_NODES], capacity + 1);
+    checked_index("lengths", lengths[N_FLAT_WORDS], bitsets.size() + 1);
+}
 
-// Lay out the splits of each tree in breadth-first order, as in `Trees`.
-//
-// The splits that were not part of a tree's latest selection are pruned.
-void flatten_trees(const Growth& growth, const FlatTrees& flat, View<int64_t> flat_lengths) {
-    const Index capacity = flat.node_ids.size();
+bool FlatTrees::has_room_for(const Growth& growth) const {
+    const Index n_splits = growth.lengths[N_SPLITS];
+    const Index max_words = (growth.n_trees() + n_splits) * growth.table.bitsets.shape(1);
+    return lengths[N_FLAT_TREES] + growth.n_trees() <= roots.size() &&
+           lengths[N_FLAT_NODES] + growth.n_trees() + 2 * n_splits <= node_ids.size() &&
+           lengths[N_FLAT_WORDS] + max_words <= bitsets.size();
+}
+
+double FlatTrees::last_min_gain() const {
+    double smallest = 0.0;
+    for (const double gain : gains.slice(roots[lengths[N_FLAT_TREES] - 1], lengths[N_FLAT_NODES])) {
+        if (gain > 0.0 && (smallest == 0.0 || gain < smallest)) {
+            smallest = gain;
+        }
+    }
+    return smallest;
+}
+
+void plant_roots(const Growth& growth, View<const uint64_t> paths, double max_value) {
+    const NodeTable& table = growth.table;
+    const Index n_trees = growth.n_trees();
     growth.check();
-    require_shape("roots", flat.roots, {growth.n_trees()});
-    require_shape("columns", flat.columns, {capacity});
-    require_shape("children", flat.children, {capacity});
-    require_shape("bitset_starts", flat.bitset_starts, {capacity});
-    require_shape("flat_lengths", flat_lengths, {N_FLAT_LENGTHS});
+    require_shape("paths", paths, {n_trees});
+    require(n_trees < table.size() && n_trees <= growth.pending.size(), "no room for the roots");
+    const Index n_used = growth.lengths[N_NODES];
+    table.nodes.slice(0, n_used).fill({});
+    table.values.slice(0, n_used).fill(0.0);
+    table.bitsets.slice(0, n_used).fill(0);
+    growth.selections.fill(0);
+    for (Index tree = 0; tree < n_trees; tree++) {
+        Node& root = table.nodes[tree];
+        root.tree = tree;
+        root.path = paths[tree];
+        root.can_split = true;
+        root.lower = -max_value;
+        root.upper = max_value;
+        growth.pending[tree] = tree;
+    }
+    growth.lengths[N_NODES] = n_trees + n_trees % 2;  // Left children get even indices.
+    growth.lengths[N_SPLITS] = 0;
+    growth.lengths[N_PENDING] = n_trees;
+}
+
+void flatten_trees(const Growth& growth, double shrinkage, const FlatTrees& flat) {
+    growth.check();
+    flat.check(growth.table);
+    require(flat.has_room_for(growth), "flat has no room for the trees");
 
     const BinLayout& layout = growth.features.layout;
-    Index n_nodes = 0;
-    Index n_words = 0;
+    const Index capacity = flat.node_ids.size();
+    Index& n_nodes = flat.lengths[N_FLAT_NODES];
+    Index& n_words = flat.lengths[N_FLAT_WORDS];
     const auto append_node = [&](Index node_id) {
         flat.node_ids[checked_index("node_ids", n_nodes++, capacity)] = node_id;
     };
@@ -215,7 +254,8 @@ void flatten_trees(const Growth& growth, const FlatTrees& flat, View<int64_t> fl
         flat.bitsets[checked_index("bitsets", n_words++, flat.bitsets.size())] = word;
     };
     for (Index tree = 0; tree < growth.n_trees(); tree++) {
-        flat.roots[tree] = n_nodes;
+        const Index root = n_nodes;
+        flat.roots[flat.lengths[N_FLAT_TREES]++] = root;
         append_node(tree);
         // The tree's leaves share a dummy bitset, which sends all bins of feature 0 to the left.
         const Index leaf_bitset_start = n_words;
@@ -223,10 +263,15 @@ void flatten_trees(const Growth& growth, const FlatTrees& flat, View<int64_t> fl
             append_word(ALL_BITS);
         }
         // The nodes from `at` on are the queue of the breadth-first search.
-        for (Index at = flat.roots[tree]; at < n_nodes; at++) {
+        for (Index at = root; at < n_nodes; at++) {
             const Index node_id = flat.node_ids[at];
             const Node& node = growth.table.at(node_id);
             const bool is_leaf = !node.is_split || node.selection != growth.selections[tree];
+            flat.gains[at] = is_leaf ? 0.0 : node.gain;
+            flat.weights[at] = node.n_samples;
+            for (Index v = 0; v < flat.values.shape(1); v++) {
+                flat.values(at, v) = shrinkage * growth.table.values(node_id, v);
+            }
             if (is_leaf) {
                 flat.columns[at] = 0;
                 flat.children[at] = at;
@@ -244,11 +289,7 @@ void flatten_trees(const Growth& growth, const FlatTrees& flat, View<int64_t> fl
             }
         }
     }
-    flat_lengths[N_FLAT_NODES] = n_nodes;
-    flat_lengths[N_FLAT_WORDS] = n_words;
 }
-
-}  // namespace
 
 void Growth::check() const {
     const Index max_splits = splits.shape(0);
@@ -282,7 +323,8 @@ void split_best_nodes(const Growth& growth) {
 void bind_selection(Module& module) {
     module.add_kernel<check_and_split_best_nodes>("split_best_nodes", "growth");
     module.add_kernel<bound_all_children>("bound_children", "growth, parents");
-    module.add_kernel<flatten_trees>("flatten_trees", "growth, flat, flat_lengths");
+    module.add_kernel<flatten_trees>("flatten_trees", "growth, shrinkage, flat");
+    module.add_kernel<plant_roots>("plant_roots", "growth, paths, max_value");
 }
 
 }  // namespace dml

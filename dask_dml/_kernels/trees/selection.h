@@ -43,6 +43,39 @@ struct Growth {
     void check() const;
 };
 
+// How much of the arrays of `FlatTrees` is filled.
+enum FlatLength : Index { N_FLAT_TREES, N_FLAT_NODES, N_FLAT_WORDS, N_FLAT_LENGTHS };
+
+// See `FlatTrees` in ensemble/_grower.py.
+struct FlatTrees {
+    View<int64_t> roots;
+    View<int64_t> node_ids;
+    View<int64_t> columns;
+    View<int64_t> children;
+    View<int64_t> bitset_starts;
+    View<uint64_t> bitsets;
+    View<double, 2> values;
+    View<double> gains;
+    View<double> weights;
+    View<int64_t> lengths;
+    FIELDS(
+        roots, node_ids, columns, children, bitset_starts, bitsets, values, gains, weights, lengths
+    )
+
+    void check(const NodeTable& table) const;
+    bool has_room_for(const Growth& growth) const;
+    // As `Trees.last_min_gain` in ensemble/_predictor.py.
+    double last_min_gain() const;
+};
+
+// Begin anew, with one pending root for each of the `paths`. Node t is the root of tree t.
+void plant_roots(const Growth& growth, View<const uint64_t> paths, double max_value);
+
+// Append each tree to `flat`, in breadth-first order, with its values multiplied by `shrinkage`.
+//
+// The splits that were not part of a tree's latest selection are pruned.
+void flatten_trees(const Growth& growth, double shrinkage, const FlatTrees& flat);
+
 // Make the next splits in each tree that has one of the `pending` nodes, which have been examined.
 // Replace those by the smaller child of each new split whose children should be examined.
 void split_best_nodes(const Growth& growth);

@@ -7,6 +7,7 @@
 
 #include "core/buffer.h"
 #include "core/elementary.h"
+#include "core/team.h"
 
 namespace dml {
 namespace {
@@ -30,6 +31,8 @@ constexpr double MIN_GAIN_TO_NOISE = 16.0;
 constexpr double ROUNDING = 1e-14;
 // An arbitrary number, which keeps the ranks of a node's features apart from its children's hashes.
 constexpr uint64_t RANK_OFFSET = 0x4E93CA8D0D52BDA3;
+// A thread is worth waking for this many bins.
+constexpr Index MIN_THREAD_BINS = 2048;
 
 // Sums over the samples of a node.
 struct NodeSums {
@@ -367,15 +370,14 @@ class FeatureSampler {
 
     // Return them in ascending order, until the next call. A tree draws with the inverted hash of
     // its root, and a node with its own hash, among the features that are then allowed.
-    View<Index> draw(
-        const Node& root, const Node& node, View<const bool> is_allowed, SplitSettings settings
-    ) {
+    View<Index> draw(const NodeTable& table, const Node& node, const SplitSettings& settings) {
         size_ = features_.size();
         for (Index feature = 0; feature < size_; feature++) {
             features_[feature] = feature;
         }
-        keep_fraction(settings.tree_feature_fraction, ~root.path);
-        if (!is_allowed.empty()) {
+        keep_fraction(settings.tree_feature_fraction, ~table.at(node.tree).path);
+        if (settings.interaction_groups) {
+            const auto is_allowed = mark_interacting(table, node, *settings.interaction_groups);
             keep_if([&](Index feature) { return is_allowed[feature]; });
         }
         keep_fraction(settings.node_feature_fraction, node.path);
@@ -383,6 +385,34 @@ class FeatureSampler {
     }
 
   private:
+    // Mark the features that share a group with all those that a node's ancestors split on.
+    std::vector<bool> mark_interacting(
+        const NodeTable& table, const Node& node, InteractionGroups groups
+    ) const {
+        const Index n_features = features_.size();
+        std::vector<bool> is_used(n_features);
+        const Node* ancestor = &node;
+        for (Index depth = std::min(node.depth, table.size()); depth > 0; depth--) {
+            ancestor = &table.at(ancestor->parent);
+            is_used[checked_index("column", ancestor->column, n_features)] = true;
+        }
+        const Index n_used = std::count(is_used.begin(), is_used.end(), true);
+
+        std::vector<bool> is_allowed(n_features);
+        for (Index g = 1; g < groups.starts.size(); g++) {
+            const Index stop = checked_index("starts", groups.starts[g], groups.features.size() + 1);
+            const Index start = checked_index("starts", groups.starts[g - 1], stop + 1);
+            Index n_shared = 0;
+            for (Index k = start; k < stop; k++) {
+                n_shared += is_used[checked_index("features", groups.features[k], n_features)];
+            }
+            for (Index k = start; k < stop && n_shared == n_used; k++) {
+                is_allowed[groups.features[k]] = true;
+            }
+        }
+        return is_allowed;
+    }
+
     // Keep the features with the lowest random ranks, and at least one.
     void keep_fraction(double fraction, uint64_t seed) {
         if (!(fraction < 1.0) || size_ == 0) {
@@ -433,9 +463,7 @@ class SplitSearch {
           thresholds_(WORD_BITS * table.bitsets.shape(1), settings.max_thresholds) {}
 
     // Write a node's best split to the table, with its children in two rows from `left_child` on.
-    void examine(
-        Index node_id, View<Int, 2> histogram, View<const bool> is_allowed, Index left_child
-    ) {
+    void examine(Index node_id, View<Int, 2> histogram, Index left_child) {
         const BinLayout& layout = features_.layout;
         Node& node = table_.nodes[node_id];
         const SearchedNode searched = describe(node, histogram);
@@ -455,8 +483,7 @@ class SplitSearch {
         const double noise = MIN_GAIN_TO_NOISE * unit * unit * N / H - ROUNDING * searched.loss;
         BestSplit best{std::max(noise, settings_.min_gain), searched.sums, table_.bitsets[node_id]};
         const View<Int> counts = histogram[COUNTS];
-        for (const Index feature :
-             sampler_.draw(table_.at(node.tree), node, is_allowed, settings_)) {
+        for (const Index feature : sampler_.draw(table_, node, settings_)) {
             const Int n_zeros = counts[layout.offsets[feature] + layout.zero_bins[feature]];
             if (n_zeros > N - settings_.min_samples_leaf) {
                 continue;  // In sparse data, this rules out most features.
@@ -492,7 +519,7 @@ class SplitSearch {
         searched.gradient_unit = 1.0 / scale.gradient;
         searched.hessian_unit = 1.0 / scale.hessian;
         searched.min_samples_leaf = settings_.min_samples_leaf;
-        searched.min_hessian_leaf = std::max(settings_.min_hessian_leaf, scale.min_hessian);
+        searched.min_hessian_leaf = scale.min_hessian;
         // Every sample is in exactly one bin of the first feature.
         searched.sums = searched.to_floats(Bins<Int>(histogram, features_.layout, 0).total());
         const double G = searched.sums.gradients;
@@ -539,7 +566,7 @@ void find_best_splits(
     const FeatureInfo& features,
     const SplitSettings& settings,
     View<const GradientScale> scales,
-    View<const bool, 2> is_allowed
+    Index n_threads
 ) {
     const Index n_built = built.size();
     const Index n_slots = pool.shape(0);
@@ -548,31 +575,32 @@ void find_best_splits(
     require_shape("pool", pool, {n_slots, N_HISTOGRAM_ROWS, features.layout.total_bins()});
     require(0 <= first_slot && first_slot <= n_slots - n_built, "the pool is too short");
     require(0 <= first_child && first_child <= last_first_child, "the table is too short");
-    if (!is_allowed.empty()) {
-        require_shape("is_allowed", is_allowed, {2 * n_built, features.layout.n_features()});
-    }
+    require(n_threads > 0, "n_threads must be positive");
 
-    SplitSearch<Int> search(table, features, settings, scales);
-    // `position` counts both the built nodes and their siblings.
-    const auto examine = [&](Index node_id, Index slot, Index position) {
-        const auto allowed = is_allowed.empty() ? View<const bool>() : is_allowed[position];
-        table.nodes[node_id].pool_slot = slot;
-        search.examine(node_id, pool[slot], allowed, first_child + 2 * position);
-    };
-    for (Index i = 0; i < n_built; i++) {
-        const Index node_id = built[i];
-        if (table.at(node_id).can_split) {
-            examine(node_id, first_slot + i, 2 * i);
+    const Index n_bins = n_built * features.layout.total_bins();
+    n_threads = std::clamp(n_bins / MIN_THREAD_BINS, Index{1}, n_threads);
+    std::vector<std::optional<SplitSearch<Int>>> searches(n_threads);
+    // Each built node and its sibling are two tasks. Both only read the built histogram.
+    run_in_team(2 * n_built, n_threads, [&](Index task, Index seat) {
+        const Index built_slot = first_slot + task / 2;
+        const Index built_id = checked_index("built", built[task / 2], table.size());
+        const bool is_sibling = task % 2 == 1;
+        const bool is_root = built_id < scales.size();
+        const Index node_id = built_id ^ is_sibling;
+        if ((is_root && is_sibling) || !table.at(node_id).can_split) {
+            return;
         }
-        const bool is_root = node_id < scales.size();
-        const Index sibling_id = node_id ^ 1;
-        if (!is_root && table.at(sibling_id).can_split) {
-            const Node& parent = table.at(table.nodes[sibling_id].parent);
-            const Index slot = checked_index("pool_slot", parent.pool_slot, n_slots);
-            subtract(pool[slot].flat(), pool[first_slot + i].flat());
-            examine(sibling_id, slot, 2 * i + 1);
+        Node& node = table.nodes[node_id];
+        node.pool_slot = built_slot;
+        if (is_sibling) {
+            node.pool_slot = checked_index("pool_slot", table.at(node.parent).pool_slot, n_slots);
+            subtract(pool[node.pool_slot].flat(), pool[built_slot].flat());
         }
-    }
+        if (!searches[seat]) {
+            searches[seat].emplace(table, features, settings, scales);
+        }
+        searches[seat]->examine(node_id, pool[node.pool_slot], first_child + 2 * task);
+    });
 }
 
 // `grow_trees` calls these too.
@@ -583,7 +611,7 @@ void bind_splits(Module& module) {
     module.add_constant("CHILDREN_PER_BUILT_NODE", CHILDREN_PER_BUILT_NODE);
     module.add_kernel<find_best_splits<int32_t>, find_best_splits<int64_t>>(
         "find_best_splits",
-        "built, pool, first_slot, table, first_child, features, settings, scales, is_allowed"
+        "built, pool, first_slot, table, first_child, features, settings, scales, n_threads"
     );
 }
 

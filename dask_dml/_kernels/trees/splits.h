@@ -9,25 +9,32 @@ namespace dml {
 // A built node and its sibling have this many children.
 constexpr Index CHILDREN_PER_BUILT_NODE = 4;
 
+// See `InteractionGroups` in ensemble/_gradients.py.
+struct InteractionGroups {
+    View<const Index> starts;
+    View<const Index> features;
+    FIELDS(starts, features)
+};
+
 // See `SplitSettings` in ensemble/_gradients.py.
 struct SplitSettings {
     double l1_regularization;
     double l2_regularization;
     double min_samples_leaf;
-    double min_hessian_leaf;
     double min_gain;
     double tree_feature_fraction;
     double node_feature_fraction;
     double max_thresholds;
+    std::optional<InteractionGroups> interaction_groups;
     FIELDS(
         l1_regularization,
         l2_regularization,
         min_samples_leaf,
-        min_hessian_leaf,
         min_gain,
         tree_feature_fraction,
         node_feature_fraction,
-        max_thresholds
+        max_thresholds,
+        interaction_groups
     )
 };
 
@@ -37,8 +44,6 @@ struct SplitSettings {
 //   computed by subtraction from the parent's, which it overwrites.
 // - `first_child`: the first of 4 m free rows of the table.
 // - `scales`: the scale of each tree.
-// - `is_allowed` (2 m, p): the features that interaction constraints allow each node and its
-//   sibling. It is empty if there are no such constraints.
 template <class Int>
 void find_best_splits(
     View<const int64_t> built,
@@ -49,7 +54,7 @@ void find_best_splits(
     const FeatureInfo& features,
     const SplitSettings& settings,
     View<const GradientScale> scales,
-    View<const bool, 2> is_allowed
+    Index n_threads
 );
 
 }  // namespace dml

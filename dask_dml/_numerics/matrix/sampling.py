@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 from functools import lru_cache
 from itertools import pairwise
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -39,6 +39,18 @@ def rank_rows(indices: NDArray[np.integer[Any]], seed: int = 0) -> NDArray[np.ui
 @lru_cache(maxsize=16)
 def _hash_seed(seed: int) -> np.uint64:
     return np.random.default_rng(seed).integers(0, 2**64, dtype=np.uint64)
+
+
+class Subsample(NamedTuple):
+    """How a kernel tells the rows that `is_sampled` chooses."""
+
+    offset: int  # of the generator's state
+    limit: int  # The rows with lower ranks are chosen.
+
+    @classmethod
+    def of(cls, fraction: float, seed: int) -> Subsample | None:
+        """Return the rule for a positive ``fraction``, or None if that means all rows."""
+        return cls(int(_hash_seed(seed)), int(fraction * 2.0**64)) if fraction < 1.0 else None
 
 
 def is_sampled(first: int, n_rows: int, fraction: float, seed: int) -> NDArray[np.bool_]:

@@ -1,0 +1,117 @@
+"""Grows boosted trees in one call of a kernel, if all blocks are open in this process.
+
+A tree takes about a dozen requests for histograms. `GrowTrees` has the kernel make these itself,
+and go on with further iterations for a few milliseconds. That gives the same trees.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dask_dml import _kernels
+from dask_dml._engine.held_chunks import OpenStates, get_open_states
+from dask_dml._engine.query import Block, Query, ShardResult
+from dask_dml._engine.sums import cover_blocks
+from dask_dml._numerics.loss.compiled import CompiledLoss
+from dask_dml._numerics.matrix.sampling import Subsample
+from dask_dml._utils.stopwatch import Stopwatch
+from dask_dml._utils.typing import Array
+from dask_dml.ensemble._block_state import StartTrees, lock_predictions, lock_states
+from dask_dml.ensemble._gradients import BoostingBlockState, BoostingSums, SplitSettings
+from dask_dml.ensemble._grower import FlatTrees, Growth
+from dask_dml.ensemble._quantization import Integers, ScaleRule
+
+
+class HistogramPool(NamedTuple):
+    """The histograms of the nodes of the trees that are growing."""
+
+    slots: Integers
+    n_used: NDArray[np.int64]  # a single number, which the kernel updates
+
+
+class Iterations(NamedTuple):
+    """What the kernel needs to finish up to m iterations of K trees, and room for the results."""
+
+    loss: CompiledLoss
+    scale_rule: ScaleRule
+    learning_rate: float
+    max_value: float  # of a node
+    gain_decay: float  # of the smallest gain of a tree, from one iteration to the next
+    # For the iteration that follows each of the m: the `Node.path` of its roots, and its samples.
+    next_paths: NDArray[np.uint64]
+    next_subsamples: Sequence[Subsample | None]
+    trees: FlatTrees
+    # `BoostingSums.loss` and `BoostingSums.weight` after each iteration, shape (m, 2).
+    losses: Array
+    weights: Array
+
+
+class GrowthResult(NamedTuple):
+    """How far `GrowTrees` has come."""
+
+    n_iterations: int  # If none was finished, its `growth` and `pool` say where to go on.
+    sums: BoostingSums  # after the last of them
+
+
+@dataclass(frozen=True)
+class GrowTrees(Query[Any]):
+    """Grows the trees while there is time and room, and updates its own arrays in place.
+
+    The total is a `GrowthResult`, or None if the blocks are not open, and nothing was done.
+    """
+
+    start: StartTrees
+    growth: Growth
+    pool: HistogramPool
+    settings: SplitSettings
+    scales: NDArray[Any]  # the `GradientScale` of each tree
+    seed: int  # for the rounding of the gradients
+    max_request_nodes: int
+    iterations: Iterations | None  # None if Python has to finish the trees
+    n_requests: NDArray[np.int64]  # receives how many requests it replaces, for each iteration
+
+    reads = frozenset[str]()
+    what = StartTrees.what
+
+    @property
+    def takes_open_states(self) -> bool:
+        return True
+
+    def __call__(self, block: Block) -> None:
+        """Do nothing, since a single block cannot grow a tree."""
+
+    def _count_passes_by_round(self, total: GrowthResult | None) -> list[float]:
+        n_rounds = 1 if total is None else max(total.n_iterations, 1)
+        return [float(n) for n in self.n_requests[:n_rounds].tolist()]
+
+    def evaluate_shard(
+        self, n_blocks: int, blocks: Iterable[Block], worker: str
+    ) -> ShardResult[Any]:
+        opened = get_open_states(blocks)
+        if opened is None:
+            return super().evaluate_shard(n_blocks, blocks, worker)
+        watch = Stopwatch()
+        with lock_states(opened.states):
+            is_ready = all(state.is_ready_for(self.start) for state in opened.states)
+            result = self._grow(opened) if is_ready else None
+        (root,) = cover_blocks(n_blocks, opened.numbers)
+        return ShardResult([(root.node, result)], watch.seconds, worker)
+
+    def _grow(self, opened: OpenStates) -> GrowthResult:
+        states: Sequence[BoostingBlockState] = opened.states
+        is_quantized = states[0].is_quantized
+        n_nodes = len(self.growth.table.nodes)
+        blocks = [state.describe(self.start.objective, n_nodes) for state in states]
+        with lock_predictions(states):
+            n_iterations = _kernels.grow_trees(self, blocks, is_quantized, opened.n_threads)
+            n_finished = self.start.n_finished + n_iterations * len(self.scales)
+            for state in states:
+                state.n_finished = n_finished
+                state.n_splits = 0 if n_iterations else self.growth.n_splits
+                state.is_quantized = not n_iterations
+        return GrowthResult(n_iterations, blocks[0].store.sums)
