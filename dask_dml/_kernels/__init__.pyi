@@ -267,13 +267,6 @@ IN_BAG: int
 OUT_OF_BAG: int
 
 def init_sample_indices(is_drawn: NDArray[np.bool_], partition: Partition) -> None: ...
-def partition_samples(
-    blocks: Sequence[BlockArrays],
-    layout: BinLayout,
-    n_done: Sequence[int],
-    splits: Splits,
-    scratch: NDArray[np.int32],
-) -> None: ...
 def add_leaf_values(
     partition: Partition,
     first_group: int,
@@ -315,6 +308,13 @@ def finish_and_start_trees(
     loss: CompiledLoss,
     subsample: Subsample | None,
     run_edges: Sequence[int],
+    n_threads: int,
+) -> None: ...
+def partition_samples(
+    blocks: Sequence[BlockArrays],
+    layout: BinLayout,
+    n_done: Sequence[int],
+    splits: Splits,
     n_threads: int,
 ) -> None: ...
 def build_histograms(
@@ -371,7 +371,7 @@ def build_sparse_histograms(
     nodes: NDArray[np.int64],
     cells: NDArray[np.int64],
     starts: NDArray[np.int64],
-    scratch: NDArray[np.int64],
+    n_threads: int,
 ) -> None: ...
 def add_sparse_histograms(
     one: SparseHistograms,
@@ -392,6 +392,7 @@ def find_purest_splits(
     feature_of_bin: NDArray[np.int32],
     cell_format: CellFormat,
     settings: ImpuritySettings,
+    n_threads: int,
 ) -> bool: ...
 
 # trees/thresholds.cpp

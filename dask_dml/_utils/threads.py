@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from contextvars import copy_context
@@ -51,30 +51,3 @@ def repeating(function: Callable[[], None], interval_s: float, name: str) -> Ite
     finally:
         should_stop.set()
         thread.join()
-
-
-class HelperThreads:
-    """A thread pool for the driver's short computations between rounds. Call `close` when done."""
-
-    def __init__(self) -> None:
-        self._max_helpers = n_cores() - 1
-        self._pool = ThreadPoolExecutor(max(self._max_helpers, 1), thread_name_prefix="dml-helper")
-
-    def run(self, function: Callable[[int], None], numbers: Sequence[int]) -> None:
-        """Call ``function`` on each of ``numbers``, using both this thread and the pool."""
-        remaining = iter(numbers)  # The GIL ensures that each number goes to only one thread.
-
-        def work() -> None:
-            for number in remaining:
-                function(number)
-
-        n_helpers = min(len(numbers) - 1, self._max_helpers)
-        started = [self._pool.submit(work) for _ in range(n_helpers)]
-        work()
-        for future in started:
-            if not future.cancel():  # A helper that has not begun is no longer needed.
-                future.result()
-
-    def close(self) -> None:
-        """Shut down the helper threads."""
-        self._pool.shutdown()

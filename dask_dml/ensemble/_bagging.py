@@ -20,6 +20,7 @@ from dask_dml._engine.solver import check_convergence
 from dask_dml._engine.sums import Payload, SumRecord
 from dask_dml._numerics.matrix.operations import BlockMatrix
 from dask_dml._utils.arrays import weights_or_ones
+from dask_dml._utils.resources import n_cores
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble import _solver
 from dask_dml.ensemble._block_state import (
@@ -43,10 +44,8 @@ _NODE_BYTES = 160
 # More trees in a batch save requests, but their histograms should not be much larger than this.
 _BATCH_CELLS = 2**20
 _CELL_BYTES = 24
-# The search for splits runs on several threads. Each task handles about this many cells.
-_TASK_CELLS = 2**15
-# `build_sparse_histograms` notes each sample's row, weight, target and position.
-_N_SCRATCH_ROWS = 4
+# Threads divide a request by nodes if it has this many, and otherwise by blocks.
+_MIN_SHARED_NODES = 16
 _WRONG_HISTOGRAMS = f"the histograms of a node do not match its bins, so {MISCALCULATED}"
 
 
@@ -274,8 +273,12 @@ class BuildSparseHistograms(HistogramQuery[SparseHistograms]):
 
     is_aggregate = True
 
+    @property
+    def takes_open_states(self) -> bool:
+        return len(self.nodes) >= _MIN_SHARED_NODES
+
     def _build_level(self, states: Sequence[Any], n_threads: int) -> SparseHistograms:
-        blocks = partition_blocks(states, self.splits)
+        blocks = partition_blocks(states, self.splits, n_threads)
         objective = self.start.objective
         layout = states[0].layout
         pool = states[0].buffer_pool
@@ -283,15 +286,13 @@ class BuildSparseHistograms(HistogramQuery[SparseHistograms]):
 
         n_samples = self._count_node_samples(states)
         cells_per_feature = layout.max_bins << objective.cell_format.class_bits
-        cell_capacity = _bound_cells(
+        max_cells = _bound_cells(
             n_samples, self.nodes[:, _kernels.NODE_FEATURES], cells_per_feature
-        ).sum()
-        cell_width = 2 if objective.settings.n_classes else 3  # Only regression sums the targets.
-        n_rows = sum(len(state.samples.target) for state in states)
-        scratch = pool.empty((_N_SCRATCH_ROWS, n_rows), np.int64)
+        )
         # The kernel may write one empty cell past the last occupied one.
-        cells = pool.empty((int(cell_capacity) + 1, cell_width), np.int64)
-        starts = np.empty(len(self.nodes) + 1, np.int64)
+        starts = np.append(0, np.cumsum(max_cells + 1))
+        cell_width = 2 if objective.settings.n_classes else 3  # Only regression sums the targets.
+        cells = pool.empty((int(starts[-1]), cell_width), np.int64)
         _kernels.build_sparse_histograms(
             blocks,
             weights_and_targets=[state.weights_and_targets for state in states],
@@ -300,7 +301,7 @@ class BuildSparseHistograms(HistogramQuery[SparseHistograms]):
             nodes=self.nodes,
             cells=cells,
             starts=starts,
-            scratch=scratch,
+            n_threads=n_threads,
         )
         return SparseHistograms(cells[: starts[-1]], starts, objective.cell_format.count_bits)
 
@@ -315,13 +316,6 @@ class BuildSparseHistograms(HistogramQuery[SparseHistograms]):
 def _bound_cells(n_samples: NDArray[Any], n_features: NDArray[Any], cells_per_feature: int) -> Any:
     """Return the most cells that each node can have, given the most that one feature can have."""
     return np.minimum(n_samples, cells_per_feature) * n_features
-
-
-def _divide_into_tasks(cell_starts: NDArray[np.int64], n_nodes: int) -> list[int]:
-    """Return the first node of each task of about `_TASK_CELLS` cells, and then ``n_nodes``."""
-    first_cells = np.arange(0, cell_starts[-1] + 1, _TASK_CELLS)
-    first_nodes = np.searchsorted(cell_starts[:-1], first_cells)
-    return sorted({*first_nodes.tolist(), n_nodes})
 
 
 class ForestSolver(EnsembleSolver):
@@ -446,22 +440,16 @@ class ForestSolver(EnsembleSolver):
     ) -> None:
         """Write the best split of each ``examined`` node, and its children, to the node table."""
         first_child = grower.reserve(2 * len(examined))
-        cell_starts = histograms.starts
-        task_bounds = _divide_into_tasks(cell_starts, len(examined))
-
-        def search(task: int) -> None:
-            first_node, stop_node = task_bounds[task : task + 2]
-            has_valid_bins = _kernels.find_purest_splits(
-                replace(histograms, starts=cell_starts[first_node : stop_node + 1]),
-                examined=examined[first_node:stop_node],
-                first_child=first_child + 2 * first_node,
-                table=grower.table,
-                features=self._parameters,
-                feature_of_bin=self._feature_of_bin,
-                cell_format=self._objective.cell_format,
-                settings=self._objective.settings,
-            )
-            if not has_valid_bins:
-                raise FitError(_WRONG_HISTOGRAMS)
-
-        self._helpers.run(search, range(len(task_bounds) - 1))
+        has_valid_bins = _kernels.find_purest_splits(
+            histograms,
+            examined=examined,
+            first_child=first_child,
+            table=grower.table,
+            features=self._parameters,
+            feature_of_bin=self._feature_of_bin,
+            cell_format=self._objective.cell_format,
+            settings=self._objective.settings,
+            n_threads=n_cores(),
+        )
+        if not has_valid_bins:
+            raise FitError(_WRONG_HISTOGRAMS)

@@ -64,7 +64,6 @@ from dask_dml._utils.param_validation import (
     with_parameters,
 )
 from dask_dml._utils.serialization import get_fields, require
-from dask_dml._utils.threads import HelperThreads
 from dask_dml._utils.typing import Array
 from dask_dml.core._estimator import Estimator, RunParameters, WeightedClasses
 from dask_dml.core._scoring import score_predictions
@@ -319,24 +318,20 @@ class TreeEstimator(RunParameters, Estimator):
                 coordinates=self._coordinates,
                 continues_fit=True,
             )
-            with (
-                self._open_run(
-                    schema_rows,
-                    ColumnRequest(Arrange.AS_STORED),
-                    source=binned,
-                    may_fetch=partial(is_small_enough_to_fetch, n_outputs),
-                    cache=cache,
-                    inputs=inputs,
-                ) as opened,
-                closing(HelperThreads()) as helpers,
-            ):
+            with self._open_run(
+                schema_rows,
+                ColumnRequest(Arrange.AS_STORED),
+                source=binned,
+                may_fetch=partial(is_small_enough_to_fetch, n_outputs),
+                cache=cache,
+                inputs=inputs,
+            ) as opened:
                 run = replace(opened, executor=adapt(opened.executor))
                 summary = run.summarize(BinnedSummaryQuery(self._target_kind, binned.feature_names))
                 setup = TrainingSetup(
                     summary=summary.total,
                     initial=initial,
                     seed=seed,
-                    helpers=helpers,
                     run=run,
                 )
                 solver = make_solver(setup)

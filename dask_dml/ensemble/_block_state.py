@@ -330,7 +330,9 @@ def count_applied_splits(states: Sequence[TreeBlockState], splits: Splits) -> li
     return n_done
 
 
-def partition_blocks(states: Sequence[TreeBlockState], splits: Splits) -> list[BlockArrays]:
+def partition_blocks(
+    states: Sequence[TreeBlockState], splits: Splits, n_threads: int = 1
+) -> list[BlockArrays]:
     """Move each block's samples into the children of the splits that it has not applied yet.
 
     Returns the arrays of the blocks.
@@ -338,14 +340,7 @@ def partition_blocks(states: Sequence[TreeBlockState], splits: Splits) -> list[B
     n_done = count_applied_splits(states, splits)
     blocks = [state.locate(splits.n_nodes) for state in states]
     if min(n_done) < len(splits.table):
-        n_rows = max(len(state.samples.target) for state in states)
-        _kernels.partition_samples(
-            blocks,
-            layout=states[0].layout,
-            n_done=n_done,
-            splits=splits,
-            scratch=states[0].buffer_pool.empty((2 * n_rows,), np.int32),
-        )
+        _kernels.partition_samples(blocks, states[0].layout, n_done, splits, n_threads)
         for state in states:
             state.n_splits = max(splits.first + len(splits.table), state.n_splits)
     return blocks

@@ -449,7 +449,9 @@ class BuildResidualHistograms(BuildHistograms):
     def _build_level(self, states: Sequence[BoostingBlockState], n_threads: int) -> Histograms:
         # The kernel reads the bins of the residuals in place of the blocks' data.
         of_residuals = []
-        for state, block in zip(states, partition_blocks(states, self.splits), strict=True):
+        for state, block in zip(
+            states, partition_blocks(states, self.splits, n_threads), strict=True
+        ):
             state.quantize(self.scales, self.start)
             bins = state.bin_residuals(self.nodes[:, 0], self.upper)
             of_residuals.append(block._replace(dense=DenseBins(bins), sparse=None))

@@ -197,7 +197,7 @@ class _ListGradients(HistogramQuery[Any]):
         self, states: Sequence[BoostingBlockState], n_threads: int
     ) -> NDArray[np.int32]:
         (state,) = states
-        ((partition, contributions, *_),) = partition_blocks(states, self.splits)
+        ((partition, contributions, *_),) = partition_blocks(states, self.splits, n_threads)
         state.quantize(self.scales, self.start)
         n_words = _count_gradient_words(self.scales)
         spans = partition.spans[self.nodes[:, 0], _kernels.IN_BAG]

@@ -16,7 +16,6 @@ from dask_dml._engine.query import Query, Step
 from dask_dml._engine.solver import Solver, State
 from dask_dml._numerics.matrix.sampling import rank_rows
 from dask_dml._utils.serialization import Encoded, decode
-from dask_dml._utils.threads import HelperThreads
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._block_state import EnsembleObjective, InitBlockState, StartTrees
 from dask_dml.ensemble._grower import GrownTrees, TreeGrower, TreeParameters
@@ -38,7 +37,6 @@ class TrainingSetup(NamedTuple):
     summary: DataSummary
     initial: Ensemble  # the bins and, for a warm start, the trees and baseline of the previous fit
     seed: int
-    helpers: HelperThreads  # threads that search for splits
     run: Run
 
 
@@ -113,7 +111,6 @@ class EnsembleSolver(Solver[EnsembleState]):
         self._max_iter = max_iter
         self._initial = setup.initial
         self._seed = setup.seed
-        self._helpers = setup.helpers
         self._appender = _TreeAppender()
         self._grower: TreeGrower | None = None
         # The query that started the current batch, which a block repeats if it has lost its state.

@@ -56,16 +56,16 @@ def test_any_rate_gives_a_number_of_draws_that_fits():
 @pytest.mark.parametrize("kind", [RandomForestClassifier, RandomForestRegressor])
 def test_flipped_bits_in_histograms_give_a_forest_or_an_error(kind, monkeypatch):
     random = np.random.default_rng(0)
-    build = BuildSparseHistograms._build
+    build = BuildSparseHistograms._build_level
 
-    def build_wrongly(*arguments):
-        histograms = build(*arguments)
+    def build_wrongly(*arguments, **options):
+        histograms = build(*arguments, **options)
         cells = histograms.cells.reshape(-1).view(np.uint64)
         if cells.size:
             cells[random.integers(cells.size)] ^= np.uint64(1 << int(random.integers(64)))
         return histograms
 
-    monkeypatch.setattr(BuildSparseHistograms, "_build", build_wrongly)
+    monkeypatch.setattr(BuildSparseHistograms, "_build_level", build_wrongly)
     for _ in range(15):
         with suppress(FitError):
             kind(2, max_depth=3, categorical_features=[1]).fit(X, Y).predict(X)

@@ -24,24 +24,33 @@ def first_call():
     calls = []
     grow_trees = _kernels.grow_trees
 
-    def record(query, shards, n_threads):
-        calls.append(deepcopy((query, shards[0][0])))
-        grow_trees(query, shards, n_threads)
+    def record(query, blocks, is_quantized, n_threads):
+        quantized = deepcopy(blocks[0])
+        _kernels.quantize_gradients(quantized.store.contributions, 0, query.seed, query.scales)
+        calls.append((replace(deepcopy(query), iterations=None), quantized))
+        return grow_trees(query, blocks, is_quantized, n_threads)
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(_kernels, "grow_trees", record)
         HistGradientBoostingRegressor(max_iter=1).fit(X, X[:, 0] * X[:, 1])
-    return calls[0]
+    query, block = calls[0]
+    return replace(query, n_requests=np.zeros(1, np.int64)), block
+
+
+def grow(query, block, *arrays, n_threads=1):
+    blocks = [block._replace(arrays=each) for each in arrays]
+    _kernels.grow_trees(query, blocks, is_quantized=True, n_threads=n_threads)
 
 
 def build(query, blocks, nodes=ROOT):
-    histograms = np.empty_like(query.pool[:1])
+    histograms = np.empty_like(query.pool.slots[:1])
     _kernels.build_histograms(blocks, query.growth.features.layout, query.scales, nodes, histograms)
     return histograms
 
 
 def test_blocks_may_be_empty_unaligned_and_read_only(first_call):
-    query, block = first_call
+    query, boosted = first_call
+    block = boosted.arrays
     bins = block.dense.by_rows
     odd = block._replace(contributions=unaligned(block.contributions), dense=DenseBins(bins))
     nothing = np.empty((1, 0), np.int32)
@@ -50,10 +59,10 @@ def test_blocks_may_be_empty_unaligned_and_read_only(first_call):
     assert same_bits(build(query, [empty, odd]), build(query, [block]))
 
     expected = deepcopy(query)
-    _kernels.grow_trees(expected, [[deepcopy(block)]], n_threads=1)
+    grow(expected, boosted, deepcopy(block))
     found = deepcopy(query)
     odd = odd._replace(partition=deepcopy(block.partition))
-    _kernels.grow_trees(found, [[empty], [odd], []], n_threads=3)
+    grow(found, boosted, empty, odd, n_threads=3)
     assert expected.growth.n_splits > 1
     assert same_bits(found.growth.table.values, expected.growth.table.values)
 
@@ -67,8 +76,8 @@ def test_blocks_may_be_empty_unaligned_and_read_only(first_call):
         lambda query, _: query.growth.features.layout.offsets[1:],
         lambda query, _: query.growth.features.layout.zero_bins,
         lambda query, _: query.scales["hessian_bits"],
-        lambda query, _: query.counters,
-        lambda _, block: block.partition.spans[0, 0],
+        lambda query, _: query.pool.n_used,
+        lambda _, block: block.arrays.partition.spans[0, 0],
     ],
 )
 @pytest.mark.parametrize("index", [-1, 2**40])
@@ -76,12 +85,12 @@ def test_forged_indices_are_refused_in_any_thread(first_call, select, index):
     query, block = deepcopy(first_call)
     select(query, block)[0] = index
     with pytest.raises(ValueError, match="grow_trees: "):
-        _kernels.grow_trees(query, [[deepcopy(block)], [block]], n_threads=2)
+        grow(query, block, deepcopy(block.arrays), block.arrays, n_threads=2)
 
 
 def test_a_call_without_room_changes_nothing(first_call):
     query, block = deepcopy(first_call)
-    _kernels.grow_trees(replace(query, pool=query.pool[:0]), [[block]], n_threads=1)
+    grow(replace(query, pool=query.pool._replace(slots=query.pool.slots[:0])), block, block.arrays)
     assert same_bits(query.growth.lengths, first_call[0].growth.lengths)
 
 
@@ -89,9 +98,8 @@ def test_a_call_without_room_changes_nothing(first_call):
 def test_forged_splits_are_refused(first_call, split):
     query, block = deepcopy(first_call)
     splits = Splits(0, 4, np.array([split], np.int32), query.growth.table.bitsets[:1])
-    scratch = np.empty(600, np.int32)
     with pytest.raises(ValueError, match="partition_samples: "):
-        _kernels.partition_samples([block], query.growth.features.layout, [0], splits, scratch)
+        _kernels.partition_samples([block.arrays], query.growth.features.layout, [0], splits, 1)
 
 
 def test_any_histogram_can_be_searched(first_call):
@@ -104,13 +112,13 @@ def test_any_histogram_can_be_searched(first_call):
         limits = np.iinfo(dtype)
         _kernels.find_best_splits(
             built=ROOT[0, :1],
-            pool=rng.integers(limits.min, limits.max, query.pool.shape, dtype),
+            pool=rng.integers(limits.min, limits.max, query.pool.slots.shape, dtype),
             first_slot=0,
             table=table,
             first_child=2,
             features=replace(parameters, layout=layout),
             settings=query.settings,
             scales=query.scales,
-            is_allowed=np.empty((0, 3), np.bool_),
+            n_threads=1,
         )
         assert table.nodes["children"][0] in {0, 2}

@@ -14,17 +14,22 @@ from dask_dml.ensemble import HistGradientBoostingRegressor, RandomForestRegress
 from dask_dml.ensemble._binning import BinLayout
 from dask_dml.ensemble._block_state import BlockArrays, DenseBins, Partition
 from dask_dml.ensemble._booster import BoostingSolver
-from dask_dml.ensemble._quantization import (
-    GRADIENT_SCALE,
-    GradientScale,
-    GradientStats,
-    choose_histogram_dtype,
-)
+from dask_dml.ensemble._gradients import BoostingSums, GradientStore
+from dask_dml.ensemble._quantization import GradientStats, ScaleRule, choose_histogram_dtype
 from dask_dml.errors import DataError, IncompatibleError
 
 RNG = np.random.default_rng(0)
 X = RNG.normal(size=(3_000, 3))
 Y = np.maximum(X[:, 0], X[:, 1]) + 0.3 * RNG.normal(size=3_000)
+
+
+def make_sums(stats):
+    magnitudes = np.zeros((2, _kernels.N_EXPONENTS), np.int64)
+    return BoostingSums(np.zeros(2), np.ones(2), np.array(stats)[:, None], magnitudes)
+
+
+def choose_scales(sums):
+    return sums.choose_scales(ScaleRule(31, min_hessian_leaf=0.0, has_relative_hessian=False))
 
 
 @pytest.mark.parametrize("n_large", [0, 1, 600, 20_000])
@@ -36,10 +41,9 @@ def test_packed_histograms_do_not_overflow(n_large, large_curvature):
     derivatives[:n_large] = -5e6, large_curvature
     sizes = np.abs(derivatives.astype(float))
     stats = GradientStats(*sizes.max(axis=0), *sizes.sum(axis=0), float(not is_whole), 0.0)
-    scale = GradientScale.choose(stats, np.dtype(np.int32))
+    scales = choose_scales(make_sums(stats))
     memory = derivatives.view(np.int32).ravel()
     bins = np.zeros((n_rows, 1), np.uint8)
-    scales = np.array([scale], GRADIENT_SCALE)
     _kernels.quantize_gradients(memory[None], 0, 0, scales)
     order = np.arange(n_rows, dtype=np.int32)
     spans = np.array([[[0, n_rows], [n_rows, n_rows]]])
@@ -47,7 +51,7 @@ def test_packed_histograms_do_not_overflow(n_large, large_curvature):
     layout = BinLayout(1, np.array([0, 1]), np.array([0]), np.zeros(1, np.uint8))
     sums = np.zeros((1, 3, 1), np.int32)
     _kernels.build_histograms([block], layout, scales, np.zeros((1, 2), np.int64), sums)
-    found = sums[0, :2, 0] / scale[:2]
+    found = sums[0, :2, 0] / scales.item()[:2]
     np.testing.assert_allclose(found, [-sizes[:, 0].sum(), sizes[:, 1].sum()], rtol=1e-3)
     assert sums[0, 2, 0] == n_rows
 
@@ -96,14 +100,19 @@ def test_one_heavy_row_does_not_drown_the_others(loss):
 @pytest.mark.slow
 def test_coarse_maxima_select_the_scale_of_the_exact_ones():
     rng = np.random.default_rng(0)
-    dtype = np.dtype(np.int32)
+    nothing = np.empty(0, np.bool_)
+    store = GradientStore(0, np.empty(0), nothing, None, nothing, np.empty((1, 0), np.int32), None)
     near_limits = (1.0 - 2.0 ** -rng.uniform(1, 26, (500, 2))) * 2.0 ** rng.integers(
         -9, 20, (500, 2)
     )
     for maxima in np.vstack([near_limits, np.ceil(near_limits)]).astype(np.float32).astype(float):
         totals = maxima * 10 ** rng.uniform(0, 7, 2)
         stats = GradientStats(*maxima, *totals, maxima[1] % 1.0, 0.0)
-        assert GradientScale.choose(stats.coarsen(), dtype) == GradientScale.choose(stats, dtype)
+        coarse = make_sums(stats)
+        _kernels.summarize_gradients(store._replace(sums=coarse))
+        assert choose_scales(coarse) == choose_scales(make_sums(stats))
+        mantissas = [int(each * 2**24) for each in np.frexp(coarse.gradient_stats[:2, 0])[0]]
+        assert all("01" not in f"{mantissa:b}" for mantissa in mantissas)
 
 
 def test_boosting_resolves_the_other_targets_beside_a_huge_one():
@@ -151,7 +160,9 @@ def test_counts_do_not_overflow_at_ten_billion_rows(monkeypatch):
     expected = HistGradientBoostingRegressor(**settings).fit(*rows).predict(X)
     find = BoostingSolver._find_best_splits
     dtype = choose_histogram_dtype(10**10)
-    monkeypatch.setattr("dask_dml.ensemble._small_trees.BATCH_BYTES", 0)  # as for so many rows
+    monkeypatch.setattr(
+        "dask_dml.ensemble._booster._can_grow_locally", lambda _: False
+    )  # as for so many rows
     monkeypatch.setattr("dask_dml.ensemble._booster.choose_histogram_dtype", lambda _: dtype)
     monkeypatch.setattr(
         BoostingSolver, "_find_best_splits", lambda *args: find(*args[:2], args[2] * 10**7)

@@ -59,7 +59,9 @@ def fit(request):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(LocalExecutor, "run_round", record)
         patch.setattr("dask_dml.ensemble._binning._MIN_BLOCK_VALUES", 1)
-        patch.setattr("dask_dml.ensemble._small_trees.BATCH_BYTES", 0)  # as on a cluster
+        patch.setattr(
+            "dask_dml.ensemble._booster._can_grow_locally", lambda _: False
+        )  # as on a cluster
         patch.setattr("dask_dml.ensemble._bagging._GROWING_BYTES", 0)  # one tree after the other
         clone(MODELS[request.param]).fit(X, y)
     block = forget(blocks[0])

@@ -76,7 +76,8 @@ struct Binner {
 // Write how many thresholds are below each of `x`, whose length is a multiple of `GROUP_SIZE`.
 void search_by_halves(Thresholds thresholds, View<double> x, View<Index> n_below) {
     for (Index i = 0; i < x.size(); i += GROUP_SIZE) {
-        const auto counts = thresholds.count_below<GROUP_SIZE>({x[i], x[i + 1], x[i + 2], x[i + 3]});
+        const auto counts =
+            thresholds.count_below<GROUP_SIZE>({x[i], x[i + 1], x[i + 2], x[i + 3]});
         for (Index k = 0; k < GROUP_SIZE; k++) {
             n_below[i + k] = counts[k];
         }

@@ -236,7 +236,8 @@ class Booster {
     const Clock::time_point start_time_ = Clock::now();
 };
 
-// Go on with the trees of `growth` and, if there are `iterations`, finish them and grow further ones.
+// Go on with the trees of `growth` and, if there are `iterations`, finish them and grow further
+// ones.
 //
 // The blocks must have applied all splits so far. Returns the number of finished iterations. If
 // there are any, the blocks have started the next, and the first block has the sums of all.

@@ -110,4 +110,20 @@ struct SparseHistograms {
     }
 };
 
+// Threads take a forest's nodes in tasks of about this many cells.
+constexpr Index TASK_CELLS = 1 << 13;
+
+// Return the first node of each task, and then the number of nodes, given where their cells start.
+inline std::vector<Index> divide_into_tasks(View<const int64_t> starts) {
+    std::vector<Index> edges = {0};
+    for (Index i = 1; i < starts.size(); i++) {
+        const bool is_full =
+            wrapping_subtract(uint64_t(starts[i]), starts[edges.back()]) >= TASK_CELLS;
+        if (is_full || i == starts.size() - 1) {
+            edges.push_back(i);
+        }
+    }
+    return edges;
+}
+
 }  // namespace dml

@@ -95,7 +95,8 @@ struct BlockRows {
     View<const int32_t> rows;
 };
 
-// Like `PackedSums::build_histogram`, but slower, and also for sparse blocks and unpacked gradients.
+// Like `PackedSums::build_histogram`, but slower, and also for sparse blocks and unpacked
+// gradients.
 template <class Int>
 void build_any_histogram(
     const std::vector<BlockRows>& samples,

@@ -8,6 +8,7 @@
 
 #include "core/buffer.h"
 #include "core/elementary.h"
+#include "core/team.h"
 #include "trees/cells.h"
 #include "trees/layout.h"
 #include "trees/nodes.h"
@@ -614,9 +615,11 @@ bool find_purest_splits(
     FeatureInfo features,
     View<const int32_t> feature_of_bin,
     CellFormat format,
-    ImpuritySettings settings
+    ImpuritySettings settings,
+    Index n_threads
 ) {
     const Index n_classes = settings.n_classes;
+    require(n_threads > 0, "n_threads must be positive");
     format.check();
     histograms.check(examined.size(), format.width());
     // With sparse data, a pass over all features would cost a fifth of a call. `get_feature` checks
@@ -632,11 +635,17 @@ bool find_purest_splits(
     const bool has_room = 0 <= first_child && first_child <= table.size() - 2 * examined.size();
     require(has_room, "the table has no room for the children");
 
-    SplitSearch search(table, features, feature_of_bin, format, settings);
+    const std::vector<Index> edges = divide_into_tasks(histograms.starts);
+    std::vector<std::optional<SplitSearch>> searches(n_threads);
     try {
-        for (Index i = 0; i < examined.size(); i++) {
-            search.examine(examined[i], histograms.get_cells(i), first_child + 2 * i);
-        }
+        run_in_team(edges.size() - 1, n_threads, [&](Index task, Index seat) {
+            if (!searches[seat]) {
+                searches[seat].emplace(table, features, feature_of_bin, format, settings);
+            }
+            for (Index i = edges[task]; i < edges[task + 1]; i++) {
+                searches[seat]->examine(examined[i], histograms.get_cells(i), first_child + 2 * i);
+            }
+        });
     } catch (const UnknownBin&) {
         return false;
     }
@@ -648,7 +657,9 @@ bool find_purest_splits(
 void bind_impurity(Module& module) {
     module.add_kernel<find_purest_splits>(
         "find_purest_splits",
-        "histograms, examined, first_child, table, features, feature_of_bin, cell_format, settings"
+        "histograms, examined, first_child, table, features, feature_of_bin, cell_format, "
+        "settings, "
+        "n_threads"
     );
 }
 

@@ -48,6 +48,17 @@ void build_level(
     open.build_histograms(request.scales, request.nodes, histograms);
 }
 
+// Only partition the samples.
+void partition_samples(
+    const std::vector<Block>& blocks,
+    const BinLayout& layout,
+    const std::vector<Index>& n_done,
+    Splits splits,
+    Index n_threads
+) {
+    OpenBlocks(blocks, layout, n_threads).partition(splits, n_done);
+}
+
 // Only build the histograms, in this thread.
 template <class Int>
 void build_histograms(
@@ -62,7 +73,8 @@ void build_histograms(
 
 // Apply the last splits, and call `start_trees`.
 //
-// The sums of the blocks from each of the `run_edges` up to the next are added to those of the first.
+// The sums of the blocks from each of the `run_edges` up to the next are added to those of the
+// first.
 void finish_and_start_trees(
     const std::vector<BoostedBlock>& blocks,
     const BinLayout& layout,
@@ -167,7 +179,9 @@ void OpenBlocks::build_histograms(
     const std::vector<Part> parts = divide_nodes(nodes);
     const Index n_parts = parts.size();
     const auto spares = empty<Int>(n_parts - n_nodes, N_HISTOGRAM_ROWS, n_bins);
-    const auto is_first = [&](Index k) { return k == 0 || parts[k - 1].position != parts[k].position; };
+    const auto is_first = [&](Index k) {
+        return k == 0 || parts[k - 1].position != parts[k].position;
+    };
     const auto get_spare = [&](Index k) { return spares[k - parts[k].position - 1]; };
     run_in_team(n_parts, n_threads_, [&](Index k, Index seat) {
         const Index position = parts[k].position;
@@ -194,12 +208,10 @@ void OpenBlocks::build_histograms(
     });
 }
 
-template void OpenBlocks::build_histograms(
-    View<const GradientScale>, View<const int64_t, 2>, View<int32_t, 3>
-);
-template void OpenBlocks::build_histograms(
-    View<const GradientScale>, View<const int64_t, 2>, View<int64_t, 3>
-);
+template void OpenBlocks::
+    build_histograms(View<const GradientScale>, View<const int64_t, 2>, View<int32_t, 3>);
+template void OpenBlocks::
+    build_histograms(View<const GradientScale>, View<const int64_t, 2>, View<int64_t, 3>);
 
 std::vector<Block> list_arrays(const std::vector<BoostedBlock>& blocks) {
     std::vector<Block> arrays;
@@ -239,6 +251,9 @@ void bind_open_blocks(Module& module) {
     module.add_constant("HESSIANS", HESSIANS);
     module.add_kernel<build_level<int32_t>, build_level<int64_t>>(
         "build_level", "request, blocks, n_done, unrounded, layout, histograms, n_threads"
+    );
+    module.add_kernel<partition_samples>(
+        "partition_samples", "blocks, layout, n_done, splits, n_threads"
     );
     module.add_kernel<build_histograms<int32_t>, build_histograms<int64_t>>(
         "build_histograms", "blocks, layout, scales, nodes, histograms"

@@ -69,7 +69,9 @@ struct PackedSums::Samples {
 
     ALWAYS_INLINE Index size() const { return rows.size(); }
 
-    Samples slice(Index start, Index stop) const { return {rows.slice(start, stop), packed, scale}; }
+    Samples slice(Index start, Index stop) const {
+        return {rows.slice(start, stop), packed, scale};
+    }
 
     // How many rows of the block lie from the first sample to the last.
     Index count_spanned() const { return rows[size() - 1] - rows[0] + 1; }
@@ -260,11 +262,9 @@ void PackedSums::flush(GradientScale scale, bool is_first, View<Int, 2> histogra
     }
 }
 
-template void PackedSums::build_histogram(
-    const std::vector<BlockRows>&, Index, GradientScale, View<int32_t, 2>
-);
-template void PackedSums::build_histogram(
-    const std::vector<BlockRows>&, Index, GradientScale, View<int64_t, 2>
-);
+template void
+PackedSums::build_histogram(const std::vector<BlockRows>&, Index, GradientScale, View<int32_t, 2>);
+template void
+PackedSums::build_histogram(const std::vector<BlockRows>&, Index, GradientScale, View<int64_t, 2>);
 
 }  // namespace dml

@@ -15,7 +15,10 @@ class PackedSums {
     // Overwrite a histogram with that of some samples of a tree.
     template <class Int>
     void build_histogram(
-        const std::vector<BlockRows>& samples, Index tree, GradientScale scale, View<Int, 2> histogram
+        const std::vector<BlockRows>& samples,
+        Index tree,
+        GradientScale scale,
+        View<Int, 2> histogram
     );
 
   private:
@@ -36,7 +39,7 @@ class PackedSums {
 
     BinLayout layout_;
     Buffer<uint64_t> sums_;
-    Buffer<uint64_t> values_;     // what each of some samples adds to a packed sum
+    Buffer<uint64_t> values_;      // what each of some samples adds to a packed sum
     Buffer<uint8_t, 3> gathered_;  // their bins, by groups of features
 };
 

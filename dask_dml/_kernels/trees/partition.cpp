@@ -133,22 +133,6 @@ DenseColumn expand_column(
     return {bins, 1, 0};
 }
 
-// Partition the samples of each block by a sequence of splits, of which it has `n_done` applied.
-void partition_samples(
-    const std::vector<Block>& blocks,
-    const BinLayout& layout,
-    const std::vector<Index>& n_done,
-    Splits splits,
-    View<int32_t> scratch
-) {
-    splits.check(layout);
-    require(n_done.size() == blocks.size(), "n_done must have a number for each block");
-    for (size_t i = 0; i < blocks.size(); i++) {
-        blocks[i].check(layout);
-        apply_splits(blocks[i], layout, splits.after(n_done[i]), scratch);
-    }
-}
-
 }  // namespace
 
 void init_sample_indices(View<const bool, 2> is_drawn, const Partition& partition) {
@@ -255,9 +239,6 @@ void bind_partition(Module& module) {
     module.add_constant("IN_BAG", IN_BAG);
     module.add_constant("OUT_OF_BAG", OUT_OF_BAG);
     module.add_kernel<init_sample_indices>("init_sample_indices", "is_drawn, partition");
-    module.add_kernel<partition_samples>(
-        "partition_samples", "blocks, layout, n_done, splits, scratch"
-    );
     module.add_kernel<add_leaf_values>(
         "add_leaf_values", "partition, first_group, leaves, outputs, values, raw_predictions"
     );

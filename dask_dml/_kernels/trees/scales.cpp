@@ -147,7 +147,8 @@ void choose_scales(
     }
 
     const double mean_hessian = stats(TOTAL_HESSIAN, 0) / std::max(training_weight, TINY);
-    const double min_hessian = rule.min_hessian_leaf * (rule.has_relative_hessian ? mean_hessian : 1);
+    const double min_hessian =
+        rule.min_hessian_leaf * (rule.has_relative_hessian ? mean_hessian : 1);
     for (Index tree = 0; tree < scales.size(); tree++) {
         if (!can_pack) {
             scales[tree] = keep_apart(get_gradients(tree), get_hessians(tree));

@@ -1,7 +1,9 @@
 // Builds and adds the histograms of a forest's nodes; see cells.h.
+#include <algorithm>
 #include <utility>
 
 #include "core/buffer.h"
+#include "core/team.h"
 #include "trees/bits.h"
 #include "trees/block.h"
 #include "trees/cells.h"
@@ -63,12 +65,11 @@ struct NodeSamples {
     View<int64_t> positions;
     Index size = 0;
 
-    // Use the columns of `scratch` from `start` up to `stop`.
-    NodeSamples(View<int64_t, 2> scratch, Index start, Index stop)
-        : rows(scratch[ROWS].slice(start, stop)),
-          weights(scratch[WEIGHTS].slice(start, stop)),
-          targets(scratch[TARGETS].slice(start, stop)),
-          positions(scratch[POSITIONS].slice(start, stop)) {}
+    explicit NodeSamples(View<int64_t, 2> scratch)
+        : rows(scratch[ROWS]),
+          weights(scratch[WEIGHTS]),
+          targets(scratch[TARGETS]),
+          positions(scratch[POSITIONS]) {}
 
     ALWAYS_INLINE SampleSums get_sums(Index j) const { return {1, weights[j], targets[j]}; }
 
@@ -178,15 +179,108 @@ Index flush_cells(FeatureCells cells, Index first_bin, View<int64_t, 2> out, Ind
     return n_out;
 }
 
+// Builds the histograms of nodes, one after the other.
+class CellBuilder {
+  public:
+    CellBuilder(
+        const std::vector<Block>& blocks,
+        const std::vector<View<const int64_t, 2>>& weights_and_targets,
+        const BinLayout& layout,
+        Index max_bins,
+        CellFormat format
+    )
+        : blocks_(blocks),
+          weights_and_targets_(weights_and_targets),
+          layout_(layout),
+          format_(format),
+          is_occupied_(zeros<uint64_t>(count_words(max_bins * format.n_labels()))),
+          sums_(zeros<SampleSums>(WORD_BITS * is_occupied_.size())),
+          sparse_totals_(empty<SampleSums>(format.n_labels())),
+          sampler_(layout.n_features()) {
+        for (const Block& block : blocks) {
+            scratches_.push_back(empty<int64_t>(NodeSamples::N_SCRATCH_ROWS, block.n_samples()));
+            samples_.emplace_back(scratches_.back());
+        }
+    }
+
+    // Append a node's cells to the first `n_out` rows of `out`, and return their new number.
+    Index add_node(View<const int64_t> request, View<int64_t, 2> out, Index n_out) {
+        const Index n_samples = gather(request);
+        const Index n_drawn = n_samples > 0 ? request[NODE_FEATURES] : 0;
+        for (const Index feature : sampler_.draw(request[NODE_PATH], n_drawn)) {
+            const Index n_words = count_words(layout_.n_bins(feature) * format_.n_labels());
+            // Dense blocks mark the occupied cells only if there are fewer than half as many
+            // samples as cells, since it is otherwise faster to look at all cells.
+            const bool is_marking = has_sparse_ || 2 * n_samples < WORD_BITS * n_words;
+            const FeatureCells cells{sums_, is_occupied_.slice(0, n_words), format_, is_marking};
+            add_feature(feature, cells);
+            n_out = flush_cells(cells, layout_.offsets[feature], out, n_out);
+        }
+        return n_out;
+    }
+
+  private:
+    // Copy the node's samples together, and return their number.
+    Index gather(View<const int64_t> request) {
+        Index n_samples = 0;
+        has_sparse_ = false;
+        for (size_t b = 0; b < blocks_.size(); b++) {
+            NodeSamples& samples = samples_[b];
+            samples.size =
+                gather_samples(blocks_[b], weights_and_targets_[b], request, format_, samples);
+            n_samples += samples.size;
+            if (blocks_[b].sparse && samples.size > 0) {
+                if (!std::exchange(has_sparse_, true)) {
+                    sparse_totals_.fill({});
+                }
+                index_sparse_samples(samples, format_, sparse_totals_);
+            }
+        }
+        return n_samples;
+    }
+
+    void add_feature(Index feature, FeatureCells cells) const {
+        const Index zero_bin = layout_.zero_bins[feature];
+        if (has_sparse_) {
+            fill_zero_bin(cells, sparse_totals_, zero_bin);
+        }
+        for (size_t b = 0; b < blocks_.size(); b++) {
+            const Block& block = blocks_[b];
+            const NodeSamples& samples = samples_[b];
+            if (samples.size == 0) {
+                continue;
+            }
+            if (block.sparse) {
+                move_stored_values(cells, samples, block.sparse->column(feature), zero_bin);
+            } else if (layout_.is_wide(feature)) {
+                add_dense_column<true>(cells, samples, block.dense->column(layout_, feature));
+            } else {
+                add_dense_column<false>(cells, samples, block.dense->column(layout_, feature));
+            }
+        }
+    }
+
+    const std::vector<Block>& blocks_;
+    const std::vector<View<const int64_t, 2>>& weights_and_targets_;
+    const BinLayout layout_;
+    const CellFormat format_;
+    const Buffer<uint64_t> is_occupied_;
+    const Buffer<SampleSums> sums_;
+    const Buffer<SampleSums> sparse_totals_;
+    const FeatureSampler sampler_;
+    std::vector<Buffer<int64_t, 2>> scratches_;
+    std::vector<NodeSamples> samples_;  // of the current node, in each block
+    bool has_sparse_ = false;           // whether a sparse block has any of them
+};
+
 // Build the sparse histograms of some nodes from their in-bag samples.
 //
 // - `blocks`: their contributions are numbers of draws.
 // - `weights_and_targets`: for each block, an array of shape (n, 2). It has the weight of one draw
 //   of each sample, and its class or its weighted target.
 // - `nodes`: the request, with a row for each node.
-// - `cells`, `starts`: the output. Node i gets `cells[starts[i] : starts[i + 1]]`. One more cell
-//   than these may be written.
-// - `scratch`: room for four integers for each sample of all blocks, shape (4, n).
+// - `cells`, `starts`: the output. Node i gets `cells[starts[i] : starts[i + 1]]`. Beforehand, that
+//   must be room for one cell more than the node can have.
 void build_sparse_histograms(
     const std::vector<Block>& blocks,
     const std::vector<View<const int64_t, 2>>& weights_and_targets,
@@ -195,86 +289,57 @@ void build_sparse_histograms(
     View<const int64_t, 2> nodes,
     View<int64_t, 2> cells,
     View<int64_t> starts,
-    View<int64_t, 2> scratch
+    Index n_threads
 ) {
+    const Index n_nodes = nodes.shape(0);
     const Index max_bins = layout.check();
     format.check();
+    require(n_threads > 0, "n_threads must be positive");
     require(weights_and_targets.size() == blocks.size(), "each block needs weights_and_targets");
-    require_shape("nodes", nodes, {nodes.shape(0), N_REQUEST_COLUMNS});
+    require_shape("nodes", nodes, {n_nodes, N_REQUEST_COLUMNS});
     require_shape("cells", cells, {cells.shape(0), format.width()});
-    require_shape("starts", starts, {nodes.shape(0) + 1});
-    require_shape("scratch", scratch, {NodeSamples::N_SCRATCH_ROWS, scratch.shape(1)});
-    std::vector<NodeSamples> samples;
-    Index n_used = 0;
+    require_shape("starts", starts, {n_nodes + 1});
+    for (Index i = 0; i < n_nodes; i++) {
+        checked_index(
+            "starts", starts[i], checked_index("starts", starts[i + 1], cells.shape(0) + 1)
+        );
+    }
     for (size_t b = 0; b < blocks.size(); b++) {
-        const Block& block = blocks[b];
-        const Index n = block.n_samples();
-        block.check(layout);
-        require_shape("contributions", block.contributions, {block.partition.n_trees(), n});
+        const Index n = blocks[b].n_samples();
+        blocks[b].check(layout);
+        require_shape("contributions", blocks[b].contributions, {blocks[b].partition.n_trees(), n});
         require_shape("weights_and_targets", weights_and_targets[b], {n, 2});
-        require(n_used + n <= scratch.shape(1), "scratch is too short for these blocks");
-        samples.emplace_back(scratch, n_used, n_used + n);
-        n_used += n;
     }
 
-    const auto is_occupied = zeros<uint64_t>(count_words(max_bins * format.n_labels()));
-    const auto sums = zeros<SampleSums>(WORD_BITS * is_occupied.size());
-    const auto sparse_totals = empty<SampleSums>(format.n_labels());
-    const FeatureSampler sampler(layout.n_features());
-    Index n_cells = 0;
-    starts[0] = 0;
-    for (Index position = 0; position < nodes.shape(0); position++) {
-        // 1. Copy the node's samples together.
-        const View<const int64_t> request = nodes[position];
-        Index n_samples = 0;
-        bool has_sparse = false;
-        for (size_t b = 0; b < blocks.size(); b++) {
-            samples[b].size =
-                gather_samples(blocks[b], weights_and_targets[b], request, format, samples[b]);
-            n_samples += samples[b].size;
-            if (blocks[b].sparse && samples[b].size > 0) {
-                if (!has_sparse) {
-                    sparse_totals.fill({});
-                    has_sparse = true;
-                }
-                index_sparse_samples(samples[b], format, sparse_totals);
-            }
+    // Each task fills its room from the start. The gaps between the tasks are closed afterwards.
+    const auto edges = n_threads > 1 ? divide_into_tasks(starts) : std::vector<Index>{0, n_nodes};
+    const Index n_tasks = edges.size() - 1;
+    const auto stops = empty<Index>(n_nodes);  // of the cells of each node, within its task
+    std::vector<std::optional<CellBuilder>> builders(n_threads);
+    std::vector<View<int64_t, 2>> filled(n_tasks);
+    run_in_team(n_nodes ? n_tasks : 0, n_threads, [&](Index task, Index seat) {
+        if (!builders[seat]) {
+            builders[seat].emplace(blocks, weights_and_targets, layout, max_bins, format);
         }
+        const View<int64_t, 2> room = cells.slice(starts[edges[task]], starts[edges[task + 1]]);
+        Index n_cells = 0;
+        for (Index i = edges[task]; i < edges[task + 1]; i++) {
+            n_cells = builders[seat]->add_node(nodes[i], room, n_cells);
+            stops[i] = n_cells;
+        }
+        filled[task] = room.slice(0, n_cells);
+    });
 
-        // 2. Draw its features, and build the cells of one after the other.
-        const Index n_drawn = n_samples > 0 ? request[NODE_FEATURES] : 0;
-        for (const Index feature : sampler.draw(request[NODE_PATH], n_drawn)) {
-            const Index n_words = count_words(layout.n_bins(feature) * format.n_labels());
-            const Index zero_bin = layout.zero_bins[feature];
-            // Dense blocks mark the occupied cells only if there are fewer than half as many
-            // samples as cells, since it is otherwise faster to look at all cells.
-            const bool is_marking = has_sparse || 2 * n_samples < WORD_BITS * n_words;
-            const FeatureCells of_feature{sums, is_occupied.slice(0, n_words), format, is_marking};
-            if (has_sparse) {
-                fill_zero_bin(of_feature, sparse_totals, zero_bin);
-            }
-            for (size_t b = 0; b < blocks.size(); b++) {
-                const Block& block = blocks[b];
-                if (samples[b].size == 0) {
-                    continue;
-                }
-                if (block.sparse) {
-                    move_stored_values(
-                        of_feature, samples[b], block.sparse->column(feature), zero_bin
-                    );
-                } else if (layout.is_wide(feature)) {
-                    add_dense_column<true>(
-                        of_feature, samples[b], block.dense->column(layout, feature)
-                    );
-                } else {
-                    add_dense_column<false>(
-                        of_feature, samples[b], block.dense->column(layout, feature)
-                    );
-                }
-            }
-            n_cells = flush_cells(of_feature, layout.offsets[feature], cells, n_cells);
+    starts[0] = 0;
+    for (Index task = 0; task < n_tasks; task++) {
+        const Index first = starts[edges[task]];
+        const View<int64_t, 2> moved = cells.slice(first, first + filled[task].shape(0));
+        if (moved.begin() != filled[task].begin()) {
+            std::copy(filled[task].begin(), filled[task].end(), moved.begin());
         }
-        starts[position + 1] = n_cells;
+        for (Index i = edges[task]; i < edges[task + 1]; i++) {
+            starts[i + 1] = first + stops[i];
+        }
     }
 }
 
@@ -340,7 +405,7 @@ void bind_sparse_histograms(Module& module) {
     module.add_constant("NODE_FEATURES", NODE_FEATURES);
     module.add_kernel<build_sparse_histograms>(
         "build_sparse_histograms",
-        "blocks, weights_and_targets, layout, cell_format, nodes, cells, starts, scratch"
+        "blocks, weights_and_targets, layout, cell_format, nodes, cells, starts, n_threads"
     );
     module.add_kernel<add_sparse_histograms>(
         "add_sparse_histograms", "one, other, count_bits, cells, starts"

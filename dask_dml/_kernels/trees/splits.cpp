@@ -400,7 +400,8 @@ class FeatureSampler {
 
         std::vector<bool> is_allowed(n_features);
         for (Index g = 1; g < groups.starts.size(); g++) {
-            const Index stop = checked_index("starts", groups.starts[g], groups.features.size() + 1);
+            const Index stop =
+                checked_index("starts", groups.starts[g], groups.features.size() + 1);
             const Index start = checked_index("starts", groups.starts[g - 1], stop + 1);
             Index n_shared = 0;
             for (Index k = start; k < stop; k++) {

@@ -241,7 +241,8 @@ void learn_thresholds(
     for (Index j = 0; j < lengths.size(); j++) {
         const Index stop = checked_index("starts", starts[j + 1], values.size() + 1);
         const Index start = checked_index("starts", starts[j], stop + 1);
-        const Index n = count_distinct(values.slice(start, stop), settings.n_rows, distinct, counts);
+        const Index n =
+            count_distinct(values.slice(start, stop), settings.n_rows, distinct, counts);
         const Distribution feature{distinct.slice(0, n), counts.slice(0, n)};
         const auto ends = choose_bin_ends(feature, settings);
         lengths[j] = ends ? place_thresholds(feature, *ends, thresholds[j]) : UNSPLITTABLE;

@@ -56,7 +56,6 @@ def small_pages(monkeypatch):
     """Let even the states of these few rows go to disk, and be opened one by one."""
     monkeypatch.setattr("dask_dml._partitions.blocks.cache.paging._MIN_PAGED_BYTES", 1)
     monkeypatch.setattr("dask_dml.ensemble._block_state.BATCH_BYTES", 1)
-    monkeypatch.setattr("dask_dml.ensemble._small_trees.BATCH_BYTES", 1)
 
 
 def apply(model, X):
