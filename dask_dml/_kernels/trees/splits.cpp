@@ -8,6 +8,7 @@
 #include "core/buffer.h"
 #include "core/elementary.h"
 #include "core/team.h"
+#include "trees/gain_screen.h"
 
 namespace dml {
 namespace {
@@ -74,6 +75,18 @@ struct SearchedNode {
     double min_samples_leaf;
     double min_hessian_leaf;
     double loss;  // twice the change in the objective if the node stays a leaf; normally negative
+    GainScreen screen;
+
+    // Whether a threshold among some bins may gain more than `min_gain`.
+    template <class Int>
+    bool may_exceed(double min_gain, Bins<Int> bins, bool is_missing_left) const {
+        // Penalties and bounds only lower a gain, unless the bounds push the values away from 0.
+        if (rule.lower > 0.0 || rule.upper < 0.0) {
+            return true;
+        }
+        const double score_unit = gradient_unit * gradient_unit / hessian_unit;
+        return screen.may_exceed((min_gain - loss) / score_unit, bins, is_missing_left);
+    }
 
     template <class Int>
     ALWAYS_INLINE NodeSums to_floats(IntegerSums<Int> integers) const {
@@ -127,6 +140,9 @@ class ThresholdSearch {
         for (const bool tries_missing_left : {false, true}) {
             if (tries_missing_left && !has_missing) {
                 break;
+            }
+            if (!node.may_exceed(best.gain, bins, tries_missing_left)) {
+                continue;
             }
             const Bins<Int> left = list_thresholds(bins, tries_missing_left);
             const std::optional<Index> k = find_better(best.gain, node, left, monotonic_cst, seed);
@@ -522,7 +538,9 @@ class SplitSearch {
         searched.min_samples_leaf = settings_.min_samples_leaf;
         searched.min_hessian_leaf = scale.min_hessian;
         // Every sample is in exactly one bin of the first feature.
-        searched.sums = searched.to_floats(Bins<Int>(histogram, features_.layout, 0).total());
+        const IntegerSums<int64_t> total = Bins<Int>(histogram, features_.layout, 0).total();
+        searched.sums = searched.to_floats(total);
+        searched.screen = {total, searched.rule.l2 * scale.hessian, searched.min_samples_leaf};
         const double G = searched.sums.gradients;
         const double H = searched.sums.hessians;
         searched.loss = searched.rule.shrink(G) * searched.rule.compute_value(G, H);
