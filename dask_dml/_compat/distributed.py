@@ -639,6 +639,14 @@ def get_executing_keys(worker: Worker) -> set[Key]:
     return {task.key for task in worker.state.executing}
 
 
+def read_result(worker: Worker, key: Key) -> object:
+    """Return ``worker.data[key]``. For a result in memory, skip the metrics, which take longer."""
+    try:
+        return getattr(worker.data, "memory", worker.data)[key]
+    except KeyError:
+        return worker.data[key]
+
+
 def count_executing(worker: Worker) -> int:
     """Like `get_executing_keys`, but only count the tasks, which is safe in any thread."""
     return len(worker.state.executing)

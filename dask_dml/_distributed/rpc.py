@@ -34,6 +34,7 @@ from dask_dml._compat.distributed import (
     in_loop,
     is_connected,
     loads,
+    read_result,
     task_pool,
 )
 from dask_dml._compat.stdlib import wait
@@ -247,7 +248,7 @@ async def handle_rpc(worker: Worker, request: RoundRequest) -> object:
 
 
 def _get_input(worker: Worker, key: Key) -> object:
-    value = worker.data[key]
+    value = read_result(worker, key)
     if not isinstance(value, HeldChunk) and get_buffer_manager(worker).is_full():
         # Dask has probably spilled some. Unlike an RPC, tasks need only a few at a time.
         raise MemoryError("the persisted chunks do not fit in memory together")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from contextvars import copy_context
@@ -27,6 +27,20 @@ def map_row_batches(function: Callable[[Any], T], X: Any, batch_rows: int) -> li
     with ThreadPoolExecutor(n_cores() if is_main_thread else 1) as pool:
         batches = batch_slices(X.shape[0], batch_rows)
         return list(pool.map(lambda batch: function(X[batch]), batches))
+
+
+@contextmanager
+def holding(locks: Sequence[threading.Lock]) -> Iterator[None]:
+    """Hold many locks, with less overhead than an `ExitStack` has."""
+    held = []
+    try:
+        for lock in locks:
+            lock.acquire()
+            held.append(lock)
+        yield
+    finally:
+        for lock in held:
+            lock.release()
 
 
 def start_thread(function: Callable[[], None], name: str) -> threading.Thread:

@@ -31,6 +31,7 @@ from dask_dml._numerics.matrix.operations import BlockMatrix, matrix_nbytes
 from dask_dml._numerics.matrix.sampling import is_sampled
 from dask_dml._partitions.blocks.cache.paging import PagedState, Swap
 from dask_dml._utils.stopwatch import Stopwatch
+from dask_dml._utils.threads import holding
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._binning import BinLayout, split_offset
 from dask_dml.ensemble._grower import GrownTrees, Splits
@@ -224,20 +225,10 @@ def open_states(blocks: Sequence[Block], start: StartTrees) -> Iterator[list[Any
 
 
 @contextmanager
-def lock_states(states: Sequence[TreeBlockState]) -> Iterator[None]:
-    """Lock some `OpenStates`. Their bins are still attached, unless they were evicted just now."""
-    with ExitStack() as locked:
-        for state in states:
-            locked.enter_context(state.opened())
-        yield
-
-
-@contextmanager
 def lock_predictions(states: Sequence[TreeBlockState]) -> Iterator[None]:
     """Let a kernel update raw predictions. They count as invalid until `n_finished` is set."""
-    with ExitStack() as locked:
+    with holding([state.predictions_lock for state in states]):
         for state in states:
-            locked.enter_context(state.predictions_lock)
             state.n_finished = _INVALID
         yield
 
@@ -279,7 +270,7 @@ class HistogramQuery(Query[A]):
     def _evaluate_open_states(self, blocks: Iterable[Block]) -> tuple[tuple[int, ...], Any] | None:
         if (opened := get_open_states(blocks)) is None:
             return None
-        with lock_states(opened.states):
+        with TreeBlockState.locked_together(opened.states):
             if not all(state.is_ready_for(self.start) for state in opened.states):
                 return None
             return opened.numbers, self._build_level(opened.states, opened.n_threads)

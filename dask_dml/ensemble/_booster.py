@@ -324,7 +324,7 @@ class BoostingSolver(EnsembleSolver):
         if position == 0:
             outputs = np.tile(np.arange(n_trees, dtype=np.int64), result.n_iterations)
             added = iterations.trees.to_trees(outputs)
-            self._trees_ahead = self._appender.append(state.trees, added)
+            self._trees_ahead = self._append_trees(state, added)
         if position + 1 < result.n_iterations:
             trees = self._trees_ahead.head(len(state.trees) + n_trees)
             losses = compute_means(iterations.losses[position], iterations.weights[position])

@@ -31,7 +31,6 @@ from dask_dml.ensemble._block_state import (
     TreeBlockState,
     count_applied_splits,
     lock_predictions,
-    lock_states,
     partition_blocks,
 )
 from dask_dml.ensemble._leaf_quantiles import DIGIT_LAYOUT, bin_digits, rank_residuals
@@ -345,7 +344,7 @@ class StartBoostedTrees(StartTrees):
     ) -> ShardResult[Any]:
         watch = Stopwatch()
         if (opened := get_open_states(blocks)) is not None:
-            with lock_states(opened.states):
+            with TreeBlockState.locked_together(opened.states):
                 if all(state.can_follow(self) for state in opened.states):
                     return ShardResult(self._start_all(n_blocks, opened), watch.seconds, worker)
         return super().evaluate_shard(n_blocks, blocks, worker)

@@ -21,7 +21,7 @@ from dask_dml._numerics.loss.compiled import CompiledLoss
 from dask_dml._numerics.matrix.sampling import Subsample
 from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml._utils.typing import Array
-from dask_dml.ensemble._block_state import StartTrees, lock_predictions, lock_states
+from dask_dml.ensemble._block_state import StartTrees, lock_predictions
 from dask_dml.ensemble._gradients import BoostingBlockState, BoostingSums, SplitSettings
 from dask_dml.ensemble._grower import FlatTrees, Growth
 from dask_dml.ensemble._quantization import Integers, ScaleRule
@@ -76,7 +76,7 @@ class GrowTrees(Query[Any]):
     n_requests: NDArray[np.int64]  # receives how many requests it replaces, for each iteration
 
     reads = frozenset[str]()
-    what = StartTrees.what
+    what = "trees grown"
 
     @property
     def takes_open_states(self) -> bool:
@@ -96,7 +96,7 @@ class GrowTrees(Query[Any]):
         if opened is None:
             return super().evaluate_shard(n_blocks, blocks, worker)
         watch = Stopwatch()
-        with lock_states(opened.states):
+        with BoostingBlockState.locked_together(opened.states):
             is_ready = all(state.is_ready_for(self.start) for state in opened.states)
             result = self._grow(opened) if is_ready else None
         (root,) = cover_blocks(n_blocks, opened.numbers)

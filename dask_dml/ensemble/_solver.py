@@ -29,6 +29,9 @@ if TYPE_CHECKING:  # Workers import this module, and do without scikit-learn.
 MAX_HISTOGRAM_BYTES = 2**24
 # The smallest split gain typically shrinks by this factor from one tree to the next.
 GAIN_DECAY = 0.92
+# The arrays of the trees get room for those still to come, which takes no memory until it is used.
+_MAX_GROWTH = 4.0
+_ROOM_FOR_LARGER_TREES = 1.1
 
 
 class TrainingSetup(NamedTuple):
@@ -60,8 +63,8 @@ class _TreeAppender:
         self._latest: Trees | None = None
         self._buffers: dict[str, NDArray[Any]] = {}  # which begin with the arrays of `_latest`
 
-    def append(self, trees: Trees, added: Trees) -> Trees:
-        """Return ``trees`` followed by the ``added`` ones."""
+    def append(self, trees: Trees, added: Trees, max_trees: int) -> Trees:
+        """Return ``trees`` followed by the ``added`` ones. The fit ends at ``max_trees``."""
         if not len(trees):
             return added
         if trees is not self._latest:
@@ -71,19 +74,20 @@ class _TreeAppender:
         arrays["roots"] = added.roots + np.array([len(trees.columns), 0])
         arrays["children"] = added.children + len(trees.columns)
         arrays["rules"] = added.rules + len(trees.words)
+        growth = _ROOM_FOR_LARGER_TREES * min(max_trees / (len(trees) + len(added)), _MAX_GROWTH)
         joined = {
-            name: self._extend(name, len(getattr(trees, name)), rows)
+            name: self._extend(name, len(getattr(trees, name)), rows, growth)
             for name, rows in arrays.items()
         }
         self._latest = Trees(**joined)
         return self._latest
 
-    def _extend(self, name: str, start: int, rows: NDArray[Any]) -> NDArray[Any]:
+    def _extend(self, name: str, start: int, rows: NDArray[Any], growth: float) -> NDArray[Any]:
         """Write ``rows`` to a buffer from ``start`` on, and return the buffer up to their end."""
         buffer = self._buffers[name]
         stop = start + len(rows)
         if stop > len(buffer):
-            self._buffers[name] = np.empty((stop * 5 // 4, *rows.shape[1:]), rows.dtype)
+            self._buffers[name] = np.empty((int(growth * stop), *rows.shape[1:]), rows.dtype)
             self._buffers[name][:start] = buffer[:start]
         self._buffers[name][start:stop] = rows
         return self._buffers[name][:stop]
@@ -97,7 +101,8 @@ class EnsembleSolver(Solver[EnsembleState]):
     """
 
     uses_blas = False
-    _start_type = StartTrees
+    _start_type: type[StartTrees] = StartTrees
+    _trees_per_iteration = 1
 
     def __init__(
         self,
@@ -167,4 +172,7 @@ class EnsembleSolver(Solver[EnsembleState]):
         """Add finished trees. The next query tells the blocks about them, and ends the round."""
         self._grower = None
         self._last = grown
-        return replace(state, trees=self._appender.append(state.trees, trees), is_between=True)
+        return replace(state, trees=self._append_trees(state, trees), is_between=True)
+
+    def _append_trees(self, state: EnsembleState, added: Trees) -> Trees:
+        return self._appender.append(state.trees, added, self._max_iter * self._trees_per_iteration)

@@ -27,7 +27,9 @@ struct GainScreen {
     }
 
 #ifdef __AVX2__
-    bool may_exceed(double min_score, Bins<int32_t> bins, bool is_missing_left) const {
+    [[gnu::noinline]] bool may_exceed(
+        double min_score, const Bins<int32_t> bins, bool is_missing_left
+    ) const {
         // Within these limits, no product overflows a float32.
         constexpr double max_l2 = 0x1p31;
         constexpr double max_score = 0x1p62;
@@ -73,14 +75,22 @@ struct GainScreen {
         return _mm256_cvtepi32_ps(__m256i(sums));
     }
 
+    // Items beyond the end count as 0.
+    static ALWAYS_INLINE __m256i load(View<int32_t> items, Index at) {
+        if (at + N_LANES <= items.size()) {
+            return _mm256_loadu_si256(reinterpret_cast<const __m256i*>(&items[at]));
+        }
+        const Integers lanes = {0, 1, 2, 3, 4, 5, 6, 7};
+        const Integers is_inside = lanes < static_cast<int32_t>(items.size() - at);
+        return _mm256_maskload_epi32(&items[at], __m256i(is_inside));
+    }
+
     struct RunningSums {
         Unsigned so_far;  // in all lanes
 
-        // Return the sums up to each of the next items. Those beyond the end count as 0.
+        // Return the sums up to each of the next items.
         ALWAYS_INLINE Unsigned advance(View<int32_t> items, Index at) {
-            const Integers lanes = {0, 1, 2, 3, 4, 5, 6, 7};
-            const Integers is_inside = lanes < static_cast<int32_t>(items.size() - at);
-            __m256i sums = _mm256_maskload_epi32(&items[at], __m256i(is_inside));
+            __m256i sums = load(items, at);
             // Add up within each half of the register, and then add the lower half to the upper.
             sums = _mm256_add_epi32(sums, _mm256_slli_si256(sums, 4));
             sums = _mm256_add_epi32(sums, _mm256_slli_si256(sums, 8));

@@ -174,6 +174,25 @@ void walk_to_leaves(
     }
 }
 
+// Add the values of each sample's leaf to its row of `sums`, from the column `output` on.
+void add_rows(
+    View<const double, 2> values, View<Index> leaves, Index output, View<double, 2> sums
+) {
+    constexpr Index prefetch_distance = 16;
+    const Index n_values = values.shape(1);
+    for (Index i = 0; i < leaves.size(); i++) {
+        const Index later_leaf = leaves[std::min(i + prefetch_distance, leaves.size() - 1)];
+        for (Index v = 0; v < n_values; v += LINE_BYTES / sizeof(double)) {
+            prefetch(values, later_leaf * n_values + v);
+        }
+        const View<const double> added = values[leaves[i]];
+        const View<double> row = sums[i].slice(output, output + n_values);
+        for (Index v = 0; v < n_values; v++) {
+            row[v] += added[v];
+        }
+    }
+}
+
 // Add each sample's leaf value in every tree to `raw_predictions`, of shape (K, n).
 void add_predictions(
     View<const uint8_t, 2> bins,
@@ -193,6 +212,10 @@ void add_predictions(
     const auto transposed =
         zeros<uint8_t>(n_rows < MIN_BATCH_SIZE ? 0 : layout.width(), BATCH_SIZE);
     const auto leaves = empty<Index>(BATCH_SIZE);
+    // If a leaf has several values, these are added to a batch's predictions in their own order.
+    const bool has_rows_of_values = trees.values.shape(1) != 1;
+    const auto rows =
+        empty<double>(has_rows_of_values ? std::min(n_rows, BATCH_SIZE) : 0, n_outputs);
     for (Index first = 0; first < n_rows; first += BATCH_SIZE) {
         const Index n = std::min(BATCH_SIZE, n_rows - first);
         const View<const uint8_t, 2> batch = bins.slice(first, first + n);
@@ -200,6 +223,8 @@ void add_predictions(
         if (uses_moves) {
             transpose<uint8_t>(batch, 0, transposed);
         }
+        const View<double, 2> by_sample = rows.slice(0, has_rows_of_values ? n : 0);
+        transpose<double>(raw_predictions, first, by_sample);
         for (Index t = 0; t < trees.n_trees(); t++) {
             const Tree tree = trees.get_tree(t);
             const Index output = trees.get_output(t, n_outputs);
@@ -213,10 +238,19 @@ void add_predictions(
             if (!uses_moves || !has_slot_for_each_leaf) {
                 walk_to_leaves(trees, tree, batch, layout, leaves);
             }
-            for (Index v = 0; v < trees.values.shape(1); v++) {
-                const View<double> out = raw_predictions[output + v].slice(first, first + n);
+            if (has_rows_of_values) {
+                add_rows(trees.values, leaves.slice(0, n), output, by_sample);
+                continue;
+            }
+            const View<double> out = raw_predictions[output].slice(first, first + n);
+            for (Index i = 0; i < n; i++) {
+                out[i] += trees.values(leaves[i], 0);
+            }
+        }
+        if (has_rows_of_values) {
+            for (Index k = 0; k < n_outputs; k++) {
                 for (Index i = 0; i < n; i++) {
-                    out[i] += trees.values(leaves[i], v);
+                    raw_predictions(k, first + i) = by_sample(i, k);
                 }
             }
         }

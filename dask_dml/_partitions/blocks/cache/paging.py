@@ -5,13 +5,14 @@ from __future__ import annotations
 import mmap
 import pickle
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from dask_dml._partitions.blocks.cache.store import BlockStore
+from dask_dml._utils.threads import holding
 
 _MIN_PAGED_BYTES = 4096  # A smaller array would take a whole page.
 _MIN_FILE_BYTES = 2**20  # for an array that gets a file of its own
@@ -81,6 +82,16 @@ class PagedState:
                     self._swap_attributes(self._page_out)
         if self._store is not None and not self.is_paged:
             self._store.manager.touch(self)
+
+    @staticmethod
+    @contextmanager
+    def locked_together(states: Sequence[PagedState]) -> Iterator[None]:
+        """Like `opened` for many states, but faster, since one that is paged stays so."""
+        with holding([state._lock for state in states]):
+            yield
+        for state in states:
+            if state._store is not None and not state.is_paged:
+                state._store.manager.touch(state)
 
     def evict(self) -> None:
         """Move the arrays to the page file, unless they are in use."""
