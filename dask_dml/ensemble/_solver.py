@@ -25,7 +25,7 @@ if TYPE_CHECKING:  # Workers import this module, and do without scikit-learn.
     from dask_dml.core._run import Run
 
 # One request to the workers builds at most this many bytes of histograms, unless one node has more.
-# Each thread of a worker needs three times as much, in order to add them up.
+# If memory is short, each thread of a worker may need three times as much, in order to add them up.
 MAX_HISTOGRAM_BYTES = 2**24
 # The smallest split gain typically shrinks by this factor from one tree to the next.
 GAIN_DECAY = 0.92

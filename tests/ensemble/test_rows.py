@@ -13,7 +13,11 @@ from support.bits import same_bits
 
 from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.query import StaleBlockError
-from dask_dml.ensemble import HistGradientBoostingClassifier, RandomForestClassifier
+from dask_dml.ensemble import (
+    HistGradientBoostingClassifier,
+    HistGradientBoostingRegressor,
+    RandomForestClassifier,
+)
 from dask_dml.ensemble._block_state import BLOCK_STATE, HistogramQuery, StartTrees, TreeBlockState
 from dask_dml.ensemble._predictor import Trees
 
@@ -103,6 +107,26 @@ def test_queries_in_any_order_have_the_same_answers(fit, n_threads, disturb):
             )
             for number, answer in zip(part, found, strict=True):
                 assert same_bits(answer, fit.answers[number]), number
+
+
+def test_a_late_query_finds_its_nodes_split_and_has_the_same_answer():
+    X = np.random.default_rng(0).normal(size=(3_000, 4))
+    answered = []
+    run_round = LocalExecutor.run_round
+
+    def run_and_repeat(executor, query, *number):
+        result = run_round(executor, query, *number)
+        if isinstance(query, HistogramQuery):
+            answered.append((query, result.total.sums.copy()))
+            for earlier, sums in answered:
+                assert same_bits(run_round(executor, earlier).total.sums, sums)
+        return result
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(LocalExecutor, "run_round", run_and_repeat)
+        patch.setattr("dask_dml.ensemble._booster._can_grow_locally", lambda _: False)
+        HistGradientBoostingRegressor(max_iter=1).fit(X, X[:, 0] + X[:, 1] ** 2)
+    assert len(answered) > 3
 
 
 def test_a_block_that_is_spilled_in_every_round_predicts_each_tree_once(fit, monkeypatch):

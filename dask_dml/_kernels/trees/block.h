@@ -70,7 +70,7 @@ struct SparseBins {
 // Which samples of a block are in which node.
 struct Partition {
     // For each tree, the indices of the samples, ordered so that those of a node are adjacent.
-    // Those of its in-bag samples ascend.
+    // Those of its in-bag samples ascend, until it is split.
     View<int32_t, 2> sample_indices;
     // Row `[node, group]` has the ends of a group's samples in the flattened `sample_indices`.
     View<int64_t, 3> spans;

@@ -11,6 +11,8 @@ namespace {
 constexpr Index PARTS_PER_THREAD = 4;
 // A further part of a node needs a further histogram, so it must update each bin this often.
 constexpr Index MIN_UPDATES_PER_BIN = 8;
+// Those histograms take at most about this much memory.
+constexpr double MAX_SPARE_BYTES = 1 << 26;
 
 // A block whose gradients are still floats; see `quantize_gradients`.
 struct UnroundedBlock {
@@ -125,7 +127,9 @@ void OpenBlocks::partition(Splits splits, const std::vector<Index>& n_done) {
     });
 }
 
-std::vector<OpenBlocks::Part> OpenBlocks::divide_nodes(View<const int64_t, 2> nodes) const {
+std::vector<OpenBlocks::Part> OpenBlocks::divide_nodes(
+    View<const int64_t, 2> nodes, Index histogram_bytes
+) const {
     std::vector<Index> sizes(nodes.shape(0));
     double n_samples = 0.0;
     for (Index i = 0; i < nodes.shape(0); i++) {
@@ -136,7 +140,8 @@ std::vector<OpenBlocks::Part> OpenBlocks::divide_nodes(View<const int64_t, 2> no
     }
     const double min_size = MIN_UPDATES_PER_BIN * layout_.total_bins() / updates_per_sample_;
     const double fair_size = n_samples / (n_threads_ > 1 ? PARTS_PER_THREAD * n_threads_ : 1);
-    const double part_size = std::max({min_size, fair_size, 1.0});
+    const double affordable_size = n_samples * histogram_bytes / MAX_SPARE_BYTES;
+    const double part_size = std::max({min_size, fair_size, affordable_size, 1.0});
 
     std::vector<Part> parts;
     for (Index i = 0; i < nodes.shape(0); i++) {
@@ -176,14 +181,15 @@ void OpenBlocks::build_histograms(
     }
 
     // A node's first part goes to its histogram, and each further one to the next spare histogram.
-    const std::vector<Part> parts = divide_nodes(nodes);
+    const std::vector<Part> parts = divide_nodes(nodes, N_HISTOGRAM_ROWS * n_bins * sizeof(Int));
     const Index n_parts = parts.size();
     const auto spares = empty<Int>(n_parts - n_nodes, N_HISTOGRAM_ROWS, n_bins);
     const auto is_first = [&](Index k) {
         return k == 0 || parts[k - 1].position != parts[k].position;
     };
     const auto get_spare = [&](Index k) { return spares[k - parts[k].position - 1]; };
-    run_in_team(n_parts, n_threads_, [&](Index k, Index seat) {
+    const Index thread_bytes = are_all_dense_ ? PackedSums::count_bytes(layout_) : 0;
+    run_in_team(n_parts, limit_threads(n_threads_, thread_bytes), [&](Index k, Index seat) {
         const Index position = parts[k].position;
         const Index tree = nodes(position, REQUEST_TREE);
         const GradientScale scale = get_scale(scales, tree);

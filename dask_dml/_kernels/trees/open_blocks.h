@@ -52,7 +52,7 @@ class OpenBlocks {
         Index stop;
     };
 
-    std::vector<Part> divide_nodes(View<const int64_t, 2> nodes) const;
+    std::vector<Part> divide_nodes(View<const int64_t, 2> nodes, Index histogram_bytes) const;
     std::vector<BlockRows> select_rows(Index node_id, Part part) const;
 
     std::vector<Block> blocks_;

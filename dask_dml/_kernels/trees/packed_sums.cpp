@@ -63,7 +63,7 @@ Index count_gathered_groups(const BinLayout& layout) {
 
 // Some samples of a block.
 struct PackedSums::Samples {
-    View<const int32_t> rows;    // their indices, which ascend
+    View<const int32_t> rows;    // their indices
     View<const int32_t> packed;  // of all samples of the block
     GradientScale scale;
 
@@ -75,6 +75,18 @@ struct PackedSums::Samples {
 
     // How many rows of the block lie from the first sample to the last.
     Index count_spanned() const { return rows[size() - 1] - rows[0] + 1; }
+
+    // Whether they ascend, and are most of the rows that they span.
+    bool are_dense() const {
+        if (size() < MIN_COLUMN_DENSITY * count_spanned()) {
+            return false;
+        }
+        int32_t n_descents = 0;
+        for (Index k = 1; k < size(); k++) {
+            n_descents += rows[k] <= rows[k - 1];
+        }
+        return n_descents == 0;
+    }
 
     // Give a row's gradient and hessian the spare bits of a packed sum, and append a count of 1.
     ALWAYS_INLINE uint64_t widen(Index row) const {
@@ -108,6 +120,11 @@ PackedSums::PackedSums(const BinLayout& layout)
           count_gathered_groups(layout), GATHERED_SAMPLES + GATHERED_PADDING, GATHERED_FEATURES
       )) {}
 
+Index PackedSums::count_bytes(const BinLayout& layout) {
+    const Index n_gathered = count_gathered_groups(layout) * GATHERED_FEATURES * GATHERED_SAMPLES;
+    return count_sums(layout) * sizeof(uint64_t) + n_gathered;
+}
+
 View<uint64_t> PackedSums::get_sums(Index feature) const {
     const Index n_narrow = std::min(feature, layout_.n_narrow);
     const Index n_wide_bins = layout_.offsets[feature] - layout_.offsets[n_narrow];
@@ -137,7 +154,7 @@ void PackedSums::build_histogram(
 }
 
 void PackedSums::add_samples(const DenseBins& bins, Samples samples) {
-    if (bins.by_columns && samples.size() >= MIN_COLUMN_DENSITY * samples.count_spanned()) {
+    if (bins.by_columns && samples.are_dense()) {
         add_by_columns(*bins.by_columns, samples);
     } else if (gathered_.empty()) {
         add_by_rows(bins.by_rows, 0, samples);
@@ -157,7 +174,7 @@ void PackedSums::add_samples(const DenseBins& bins, Samples samples) {
 // Visit all rows that the samples span, in order. Those of other nodes add 0.
 void PackedSums::add_by_columns(View<const uint8_t, 2> columns, const Samples samples) {
     const Index first_row = samples.rows[0];
-    const Index n_spanned = checked_index("rows", samples.count_spanned(), values_.size() + 1);
+    const Index n_spanned = samples.count_spanned();
     const View<uint64_t> values = values_.slice(0, n_spanned);
     if (n_spanned == samples.size()) {
         for (Index i = 0; i < n_spanned; i++) {
@@ -167,7 +184,7 @@ void PackedSums::add_by_columns(View<const uint8_t, 2> columns, const Samples sa
         values.fill(0);
         for (Index k = 0; k < samples.size(); k++) {
             const Index row = samples.rows[k];
-            values[checked_index("rows", row - first_row, n_spanned)] = samples.widen(row);
+            values[row - first_row] = samples.widen(row);
         }
     }
 

@@ -12,6 +12,9 @@ class PackedSums {
   public:
     explicit PackedSums(const BinLayout& layout);
 
+    // About how much memory these take.
+    static Index count_bytes(const BinLayout& layout);
+
     // Overwrite a histogram with that of some samples of a tree.
     template <class Int>
     void build_histogram(

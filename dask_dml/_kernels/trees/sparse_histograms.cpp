@@ -55,7 +55,7 @@ class FeatureSampler {
 
 // A node's in-bag samples in one block, copied together since every feature reads them.
 struct NodeSamples {
-    enum ScratchRow : Index { ROWS, WEIGHTS, TARGETS, POSITIONS, N_SCRATCH_ROWS };
+    enum ScratchRow : Index { ROWS, WEIGHTS, TARGETS, N_SCRATCH_ROWS };
 
     View<int64_t> rows;  // each sample's index in the block
     View<int64_t> weights;
@@ -65,11 +65,11 @@ struct NodeSamples {
     View<int64_t> positions;
     Index size = 0;
 
-    explicit NodeSamples(View<int64_t, 2> scratch)
+    NodeSamples(View<int64_t, 2> scratch, View<int64_t> room_for_positions)
         : rows(scratch[ROWS]),
           weights(scratch[WEIGHTS]),
           targets(scratch[TARGETS]),
-          positions(scratch[POSITIONS]) {}
+          positions(room_for_positions) {}
 
     ALWAYS_INLINE SampleSums get_sums(Index j) const { return {1, weights[j], targets[j]}; }
 
@@ -179,6 +179,24 @@ Index flush_cells(FeatureCells cells, Index first_bin, View<int64_t, 2> out, Ind
     return n_out;
 }
 
+// The room that a block's `NodeSamples` need.
+struct ScratchSize {
+    Index n_samples = 0;
+    Index n_positions = 0;
+
+    ScratchSize(const Block& block, View<const int64_t, 2> nodes)
+        : n_positions(block.sparse ? block.n_samples() : 0) {
+        for (Index i = 0; i < nodes.shape(0); i++) {
+            const Index size = block.partition.samples(nodes(i, NODE_INDEX), IN_BAG).size();
+            n_samples = std::max(n_samples, size);
+        }
+    }
+
+    Index n_bytes() const {
+        return (NodeSamples::N_SCRATCH_ROWS * n_samples + n_positions) * sizeof(int64_t);
+    }
+};
+
 // Builds the histograms of nodes, one after the other.
 class CellBuilder {
   public:
@@ -187,7 +205,8 @@ class CellBuilder {
         const std::vector<View<const int64_t, 2>>& weights_and_targets,
         const BinLayout& layout,
         Index max_bins,
-        CellFormat format
+        CellFormat format,
+        const std::vector<ScratchSize>& scratch_sizes
     )
         : blocks_(blocks),
           weights_and_targets_(weights_and_targets),
@@ -197,9 +216,10 @@ class CellBuilder {
           sums_(zeros<SampleSums>(WORD_BITS * is_occupied_.size())),
           sparse_totals_(empty<SampleSums>(format.n_labels())),
           sampler_(layout.n_features()) {
-        for (const Block& block : blocks) {
-            scratches_.push_back(empty<int64_t>(NodeSamples::N_SCRATCH_ROWS, block.n_samples()));
-            samples_.emplace_back(scratches_.back());
+        for (const ScratchSize size : scratch_sizes) {
+            scratches_.push_back(empty<int64_t>(NodeSamples::N_SCRATCH_ROWS, size.n_samples));
+            positions_.push_back(empty<int64_t>(size.n_positions));
+            samples_.emplace_back(scratches_.back(), positions_.back());
         }
     }
 
@@ -269,6 +289,7 @@ class CellBuilder {
     const Buffer<SampleSums> sparse_totals_;
     const FeatureSampler sampler_;
     std::vector<Buffer<int64_t, 2>> scratches_;
+    std::vector<Buffer<int64_t>> positions_;
     std::vector<NodeSamples> samples_;  // of the current node, in each block
     bool has_sparse_ = false;           // whether a sparse block has any of them
 };
@@ -304,12 +325,16 @@ void build_sparse_histograms(
             "starts", starts[i], checked_index("starts", starts[i + 1], cells.shape(0) + 1)
         );
     }
+    std::vector<ScratchSize> scratch_sizes;
+    Index thread_bytes = 0;
     for (size_t b = 0; b < blocks.size(); b++) {
         const Index n = blocks[b].n_samples();
         blocks[b].check(layout);
         require_shape("contributions", blocks[b].contributions, {blocks[b].partition.n_trees(), n});
         require_shape("weights_and_targets", weights_and_targets[b], {n, 2});
+        thread_bytes += scratch_sizes.emplace_back(blocks[b], nodes).n_bytes();
     }
+    n_threads = limit_threads(n_threads, thread_bytes);
 
     // Each task fills its room from the start. The gaps between the tasks are closed afterwards.
     const auto edges = n_threads > 1 ? divide_into_tasks(starts) : std::vector<Index>{0, n_nodes};
@@ -319,7 +344,9 @@ void build_sparse_histograms(
     std::vector<View<int64_t, 2>> filled(n_tasks);
     run_in_team(n_nodes ? n_tasks : 0, n_threads, [&](Index task, Index seat) {
         if (!builders[seat]) {
-            builders[seat].emplace(blocks, weights_and_targets, layout, max_bins, format);
+            builders[seat].emplace(
+                blocks, weights_and_targets, layout, max_bins, format, scratch_sizes
+            );
         }
         const View<int64_t, 2> room = cells.slice(starts[edges[task]], starts[edges[task + 1]]);
         Index n_cells = 0;
