@@ -26,6 +26,7 @@ from sklearn.metrics import log_loss, mean_squared_error
 OURS = "dask_dml"
 SKLEARN = "scikit-learn"
 LIGHTGBM = "LightGBM"
+QUANTIZED = "LightGBM with quantized gradients"
 XGBOOST = "XGBoost"
 N_TEST_ROWS = 5_000
 WORDS_PER_DOCUMENT = 120
@@ -58,7 +59,7 @@ LARGE = (
 FORESTS = Shape(2_000, 8), Shape(5_000, 20, 0), Shape(2_000, 200), Shape(50_000, 20, 2, 30)
 CLUSTERS = Shape(10_000, 10, 8), Shape(1_000_000, 4, 8), Shape(500_000, 24, 25)
 GRIDS = {
-    "boosting-large": Grid("boosting", (LIGHTGBM, XGBOOST, SKLEARN), 1.0, LARGE, 0.8),
+    "boosting-large": Grid("boosting", (LIGHTGBM, QUANTIZED, XGBOOST, SKLEARN), 0.5, LARGE, 0.5),
     "boosting-small": Grid("boosting", (SKLEARN,), 1.5, SMALL),
     "boosting-sparse": Grid("boosting of TF-IDF", (LIGHTGBM,), 4.0, (Shape(10_000, 50_000),)),
     "boosting-dask": Grid("boosting on two workers", (LIGHTGBM,), math.inf, LARGE, 1.0),
@@ -114,11 +115,12 @@ def make_data(name: str, shape: Shape, n_rows: int) -> tuple[Any, Any]:
 def make_model(program: str, name: str, shape: Shape, X: Any) -> Any:
     """Return a model whose settings mean the same in all programs."""
     kind = "Classifier" if shape.n_classes else "Regressor"
-    if program == LIGHTGBM:
+    if program in (LIGHTGBM, QUANTIZED):
         import lightgbm
 
         model = getattr(lightgbm, f"{'Dask' if name == 'boosting-dask' else ''}LGBM{kind}")
-        return model(n_estimators=shape.n_trees, num_leaves=shape.n_leaves, verbose=-1)
+        sizes = {"n_estimators": shape.n_trees, "num_leaves": shape.n_leaves}
+        return model(**sizes, use_quantized_grad=program == QUANTIZED, verbose=-1)
     if program == XGBOOST:
         import xgboost
 

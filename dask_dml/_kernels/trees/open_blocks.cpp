@@ -205,7 +205,7 @@ void OpenBlocks::build_histograms(
         packed_sums->build_histogram(samples, tree, scale, histogram);
     });
 
-    run_in_team(spares.empty() ? 0 : N_HISTOGRAM_ROWS, n_threads_, [&](Index row, Index) {
+    run_in_team(spares.empty() ? 0 : histograms.shape(1), n_threads_, [&](Index row, Index) {
         for (Index k = 0; k < n_parts; k++) {
             if (!is_first(k)) {
                 add_histogram_row(histograms[parts[k].position][row], get_spare(k)[row]);
