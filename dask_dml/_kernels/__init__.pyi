@@ -13,13 +13,13 @@ from dask_dml._numerics.matrix.sampling import Subsample
 from dask_dml._solvers.linear_sums.dense_sums import GramPlan, LinearModel, Targets
 from dask_dml._utils.typing import Array
 from dask_dml.cluster._nearest_centers import AssignmentArrays, PreparedCenters
-from dask_dml.ensemble._bagging import CellFormat, ImpuritySettings, SparseHistograms
+from dask_dml.ensemble._bagging import CellFormat, ImpuritySettings
 from dask_dml.ensemble._binning import BinLayout, Binner
 from dask_dml.ensemble._block_state import BlockArrays, Partition
+from dask_dml.ensemble._boosting_queries import BuildHistograms
 from dask_dml.ensemble._gradients import (
     BlockTargets,
     BoostedBlock,
-    BuildHistograms,
     Derivatives,
     GradientStore,
     SplitSettings,
@@ -37,6 +37,7 @@ from dask_dml.ensemble._local_growth import GrowTrees
 from dask_dml.ensemble._predictor import MoveTable, TreeArrays
 from dask_dml.ensemble._quantization import Integers, ScaleRule
 from dask_dml.ensemble._shap import FeaturePaths
+from dask_dml.ensemble._sparse_histograms import SparseHistograms
 from dask_dml.ensemble._thresholds import BinSettings, Distribution
 from dask_dml.linear_model._objective.local_steps import StepTotals, Visits
 from dask_dml.linear_model._objective.sparse_steps import GainRule
@@ -296,7 +297,7 @@ def build_level(
     n_done: Sequence[int],
     unrounded: Sequence[UnroundedBlock],
     layout: BinLayout,
-    histograms: Integers,
+    histograms: Integers | SparseHistograms,
     n_threads: int,
 ) -> None: ...
 def finish_and_start_trees(
@@ -333,6 +334,7 @@ def find_best_splits(
     built: NDArray[np.int64],
     pool: Integers,
     first_slot: int,
+    sparse: SparseHistograms | None,
     table: NodeTable,
     first_child: int,
     features: TreeParameters,

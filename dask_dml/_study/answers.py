@@ -26,7 +26,8 @@ from dask_dml._utils.objects import without_none
 from dask_dml._utils.serialization import get_fields
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._binning import BinningSample
-from dask_dml.ensemble._gradients import BoostingSums, Histograms
+from dask_dml.ensemble._boosting_queries import Histograms
+from dask_dml.ensemble._gradients import BoostingSums
 from dask_dml.ensemble._quantization import GradientStats
 from dask_dml.errors import IncompatibleError
 from dask_dml.feature_selection._queries import TargetMoments

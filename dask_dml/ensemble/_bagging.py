@@ -14,10 +14,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dask_dml import _kernels
-from dask_dml._engine.miscalculation import MISCALCULATED
 from dask_dml._engine.query import Block, Query
 from dask_dml._engine.solver import check_convergence
-from dask_dml._engine.sums import Payload, SumRecord
+from dask_dml._engine.sums import SumRecord
 from dask_dml._numerics.matrix.operations import BlockMatrix
 from dask_dml._utils.arrays import weights_or_ones
 from dask_dml._utils.resources import n_cores
@@ -33,6 +32,7 @@ from dask_dml.ensemble._block_state import (
 from dask_dml.ensemble._grower import GrownTrees, TreeGrower, TreeParameters, with_siblings
 from dask_dml.ensemble._predictor import Trees
 from dask_dml.ensemble._solver import EnsembleSolver, EnsembleState, TrainingSetup
+from dask_dml.ensemble._sparse_histograms import WRONG_HISTOGRAMS, SparseHistograms
 from dask_dml.errors import FitError
 from dask_dml.metrics._r2 import SquaredErrors
 
@@ -46,7 +46,6 @@ _BATCH_CELLS = 2**20
 _CELL_BYTES = 24
 # Threads divide a request by nodes if it has this many, and otherwise by blocks.
 _MIN_SHARED_NODES = 16
-_WRONG_HISTOGRAMS = f"the histograms of a node do not match its bins, so {MISCALCULATED}"
 
 
 class CellFormat(NamedTuple):
@@ -147,9 +146,10 @@ class ForestBlockState(TreeBlockState):
             self.raw_predictions[:, out_of_bag] += votes
 
     def _add_leaves(self, grown: GrownTrees) -> None:
-        # The extra output of 1 counts the trees.
-        values = np.column_stack([grown.values, np.ones(len(grown.values))])
-        super()._add_leaves(grown._replace(values=values))
+        super()._add_leaves(grown)
+        # The last row counts the trees.
+        last_row = np.full_like(grown.outputs, len(self.raw_predictions) - 1)
+        super()._add_leaves(grown._replace(outputs=last_row, values=np.ones((len(last_row), 1))))
 
     def _draw(self, objective: ForestObjective, n_finished: int, draws: NDArray[np.int32]) -> None:
         """Fill ``draws`` with how many times each sample is drawn, one row for each next tree."""
@@ -228,43 +228,6 @@ def predict_out_of_bag(
     # This adds all finished trees to the new state's predictions.
     state.start(bins, query)
     return state.out_of_bag_predictions
-
-
-@dataclass(frozen=True, slots=True)
-class SparseHistograms(Payload):
-    """The occupied cells of some nodes' histograms; see `_kernels/trees/cells.h`."""
-
-    cells: NDArray[np.int64]
-    starts: NDArray[np.int64]  # Node i has `cells[starts[i] : starts[i + 1]]`; empty for no cells.
-    count_bits: int
-
-    def __add__(self, other: Self) -> Self:
-        # Empty `starts` stand for zero.
-        if not len(self.starts):
-            return other
-        if not len(other.starts):
-            return self
-        # The kernel must not read corrupt histograms. Like NaN, they spread to the sum.
-        if self.is_malformed or other.is_malformed:
-            return self if self.is_malformed else other
-        cells = np.empty((len(self.cells) + len(other.cells), self.cells.shape[1]), np.int64)
-        starts = np.empty_like(self.starts)
-        _kernels.add_sparse_histograms(self, other, self.count_bits, cells=cells, starts=starts)
-        return type(self)(cells[: starts[-1]], starts, self.count_bits)
-
-    @property
-    def is_malformed(self) -> bool:
-        """Whether ``starts`` is corrupt: it must run from 0 to ``len(cells)`` and never fall."""
-        starts = self.starts
-        if not len(starts):
-            return len(self.cells) > 0
-        spans_cells = starts[0] == 0 and starts[-1] == len(self.cells)
-        return not spans_cells or bool(np.count_nonzero(starts[1:] < starts[:-1]))
-
-    @property
-    def zero(self) -> Self:
-        """Empty histograms; this declares that the order of additions is free (see `TreeSum`)."""
-        return type(self)(np.empty((0, 0), np.int64), np.empty(0, np.int64), self.count_bits)
 
 
 @dataclass(frozen=True)
@@ -396,7 +359,7 @@ class ForestSolver(EnsembleSolver):
         grower = self._grower
         assert grower is not None
         if result.is_malformed:
-            raise FitError(_WRONG_HISTOGRAMS)
+            raise FitError(WRONG_HISTOGRAMS)
         examined = grower.pending[: len(result.starts) - 1]
         self._find_best_splits(grower, examined, result)
         smaller_children = grower.split(len(examined))
@@ -452,4 +415,4 @@ class ForestSolver(EnsembleSolver):
             n_threads=n_cores(),
         )
         if not has_valid_bins:
-            raise FitError(_WRONG_HISTOGRAMS)
+            raise FitError(WRONG_HISTOGRAMS)

@@ -104,6 +104,7 @@ class SparseBins(NamedTuple):
     @classmethod
     def unpack(cls, bins: Any, layout: BinLayout) -> Self:
         """Convert a CSR array, which stores each bin XOR its feature's zero bin."""
+        bins = bins if bins.has_sorted_indices else bins.sorted_indices()
         csc = bins.tocsc()
         zero_bins = layout.zero_bins
         row_bins = layout.offsets[bins.indices] + (bins.data ^ zero_bins[bins.indices])

@@ -17,19 +17,25 @@ from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.query import Query
 from dask_dml._engine.solver import check_convergence
 from dask_dml._numerics.loss.compiled import compiled_loss
+from dask_dml._numerics.matrix.buffer_pool import BufferPool
 from dask_dml._partitions.memory.buffer_manager import reclaim_memory
 from dask_dml._utils.resources import n_cores
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble import _solver
+from dask_dml.ensemble._baseline import BaselineSearch
 from dask_dml.ensemble._block_state import InitBlockState, StartTrees
+from dask_dml.ensemble._boosting_queries import (
+    BuildCells,
+    BuildHistograms,
+    BuildResidualHistograms,
+    StartBoostedTrees,
+    allocate_cells,
+)
 from dask_dml.ensemble._early_stopping import EarlyStopping
 from dask_dml.ensemble._gradients import (
     BoostingObjective,
     BoostingSums,
-    BuildHistograms,
-    BuildResidualHistograms,
     SplitSettings,
-    StartBoostedTrees,
     compute_means,
     get_rounding_seed,
 )
@@ -38,13 +44,13 @@ from dask_dml.ensemble._leaf_quantiles import QuantileSearch
 from dask_dml.ensemble._local_growth import GrowthResult, GrowTrees, HistogramPool, Iterations
 from dask_dml.ensemble._predictor import Trees
 from dask_dml.ensemble._quantization import (
-    GradientStats,
     Integers,
     ScaleRule,
     choose_histogram_dtype,
 )
 from dask_dml.ensemble._solver import EnsembleSolver, EnsembleState, TrainingSetup
-from dask_dml.errors import IncompatibleError
+from dask_dml.ensemble._sparse_histograms import WRONG_HISTOGRAMS, SparseHistograms
+from dask_dml.errors import FitError, IncompatibleError
 
 # Each request for histograms costs a few milliseconds on a cluster. A tree that has reached its
 # leaf limit is therefore finished early, once only this fraction of its splits could still change.
@@ -56,10 +62,6 @@ _MAX_CALL_NODES = 2**13
 # One tree may change a log or log-odds prediction by at most this much. The hessian of a rare class
 # is so small that a full Newton step would overshoot, and the following steps would diverge.
 _MAX_STEP = 2.0
-# The search for a baseline ends when the gradients cancel to this fraction of their total size.
-_BASELINE_TOL = 1e-6
-_MAX_BASELINE_STEPS = 80
-_TINY = 1e-200
 # The trees of an iteration grow in groups whose histograms take about this much memory. The free
 # memory is checked only if they take more.
 _SMALL_POOL_BYTES = 2**26
@@ -73,50 +75,6 @@ class BoostingSettings:
     learning_rate: float
     min_hessian_leaf: float
     is_baseline_exact: bool  # if not, the objective's baseline is only the start of a search
-
-
-class _BaselineSearch:
-    """Finds the constant that minimizes a loss with one output, from its gradients alone.
-
-    This is Newton's method, made safe by bisection and by a limit on the step that doubles.
-    """
-
-    def __init__(self, max_step: float) -> None:
-        self._max_step = max_step
-        self._lower = -math.inf
-        self._upper = math.inf
-        self._n_steps = 0
-
-    def improve(self, baseline: float, stats: GradientStats) -> float:
-        """Return a better baseline, or the same one if the search has ended.
-
-        This takes a Newton step of limited length. If that leaves the interval known to contain the
-        optimum, it bisects the interval instead.
-        """
-        slope = stats.signed_gradient
-        self._n_steps += 1
-        has_converged = abs(slope) <= _BASELINE_TOL * stats.total_gradient
-        if has_converged or self._n_steps > _MAX_BASELINE_STEPS:
-            return baseline
-        if slope > 0:
-            self._upper = baseline
-        else:
-            self._lower = baseline
-        step = min(abs(slope) / max(stats.total_hessian, _TINY), self._max_step)
-        better = baseline - math.copysign(step, slope)
-        self._max_step *= 2.0
-        if not self._lower <= better <= self._upper:
-            better = 0.5 * (self._lower + self._upper)
-        return float(round_mantissa(better))
-
-
-def round_mantissa(values: Array | float) -> Array:
-    """Round to 32 significant bits, to make the values reproducible.
-
-    The lower bits hold rounding errors that vary with the block sizes and the CPU.
-    """
-    fractions, exponents = np.frexp(values)
-    return np.asarray(np.ldexp(np.rint(fractions * 2.0**32), exponents - 32))
 
 
 class BoostingSolver(EnsembleSolver):
@@ -151,7 +109,7 @@ class BoostingSolver(EnsembleSolver):
         # search for the baseline can afford to be careful, since it doubles its limit at each step.
         gives_only_derivatives = not objective.loss.has_value
         first_max_step = _MAX_STEP if gives_only_derivatives else self._max_step
-        self._baseline_search = _BaselineSearch(first_max_step)
+        self._baseline_search = BaselineSearch(first_max_step)
         self._packed_dtype = choose_histogram_dtype(setup.summary.n_rows)
         self._dtype = self._packed_dtype  # of the current trees' histograms
         self._scale_rule = ScaleRule(
@@ -169,6 +127,11 @@ class BoostingSolver(EnsembleSolver):
         # leaf values or the baseline.
         self._quantile_search: QuantileSearch | None = None
         self._has_baseline = settings.is_baseline_exact or len(setup.initial.trees) > 0
+        # Parties add up histograms of a fixed size.
+        self._lists_cells = (
+            setup.summary.is_sparse and not setup.run.executor.source.columns.is_owned
+        )
+        self._buffer_pool = BufferPool()
         self._grows_locally = _can_grow_locally(setup.run.executor)
         self._n_call_iterations = 1  # for which the next `GrowTrees` gets room
         self._trees_ahead = Trees.none()  # with those that it has grown, but not reported yet
@@ -220,10 +183,17 @@ class BoostingSolver(EnsembleSolver):
         self._make_room_in_pool(n_pending)
         growth = grower.lend(_kernels.CHILDREN_PER_BUILT_NODE * n_pending)
         iterations = self._plan_iterations(start.n_finished, grower)
+        room_for_cells = None
+        if self._lists_cells:
+            parameters = self._parameters
+            room_for_cells = allocate_cells(
+                self._max_request_nodes, parameters.layout, parameters.n_rows, self._buffer_pool
+            )
         return GrowTrees(
             start=start,
             growth=growth,
             pool=HistogramPool(self._pool, n_used=np.array([self._n_pooled], np.int64)),
+            room_for_cells=room_for_cells,
             settings=self._settings.splits,
             scales=self._scales,
             seed=get_rounding_seed(start),
@@ -260,12 +230,16 @@ class BoostingSolver(EnsembleSolver):
             weights=np.empty((n_iterations, 2)),
         )
 
+    def _list_requested(self, grower: TreeGrower) -> NDArray[np.int64]:
+        """Return the pending nodes that the next request has room for."""
+        return grower.pending[self._n_examined :][: self._max_request_nodes]
+
     def _ask_for_histograms(self, start: StartTrees, grower: TreeGrower) -> BuildHistograms:
         """Ask for the gradients of pending nodes or, in a quantile search, for leaf residuals."""
         make_query: Callable[..., BuildHistograms]
         if self._quantile_search is None:
-            node_ids = grower.pending[self._n_examined :][: self._max_request_nodes]
-            make_query = BuildHistograms
+            node_ids = self._list_requested(grower)
+            make_query = BuildCells if self._lists_cells else BuildHistograms
         else:
             node_ids = self._quantile_search.leaves
             make_query = partial(BuildResidualHistograms, upper=self._quantile_search.upper)
@@ -302,7 +276,7 @@ class BoostingSolver(EnsembleSolver):
             grower.take_back(query.growth)
             self._n_pooled = query.pool.n_used.item()
         else:
-            self._find_best_splits(grower, result.sums)
+            self._find_best_splits(grower, result if self._lists_cells else result.sums)
             self._split_if_all_are_examined(grower)
         if not len(grower.pending):
             self._start_group(grower, self._waiting_roots)
@@ -449,20 +423,27 @@ class BoostingSolver(EnsembleSolver):
         trees, grown = grower.finish(outputs, shrinkage=self._settings.learning_rate)
         return self._add_batch(state, trees, grown)
 
-    def _find_best_splits(self, grower: TreeGrower, histograms: Integers) -> None:
+    def _find_best_splits(
+        self, grower: TreeGrower, histograms: Integers | SparseHistograms
+    ) -> None:
         """Examine the pending nodes whose histograms have arrived, and their siblings."""
-        n_built = len(histograms)
-        built = grower.pending[self._n_examined :][:n_built]
+        built = self._list_requested(grower)
+        n_built = len(built)
         self._n_examined += n_built
         first_slot = self._n_pooled
         self._make_room_in_pool(n_built)
         self._n_pooled += n_built
         first_child = grower.reserve(_kernels.CHILDREN_PER_BUILT_NODE * n_built)
-        self._pool[first_slot : first_slot + n_built] = histograms
+        sparse = histograms if isinstance(histograms, SparseHistograms) else None
+        if sparse is None:
+            self._pool[first_slot : first_slot + n_built] = histograms
+        elif sparse.is_malformed:
+            raise FitError(WRONG_HISTOGRAMS)
         _kernels.find_best_splits(
             built,
             pool=self._pool,
             first_slot=first_slot,
+            sparse=sparse,
             table=grower.table,
             first_child=first_child,
             features=self._parameters,

@@ -50,9 +50,9 @@ from dask_dml.ensemble._base import (
     TreeEstimator,
     TreeRegressor,
 )
+from dask_dml.ensemble._baseline import round_mantissa
 from dask_dml.ensemble._binning import Binner
 from dask_dml.ensemble._block_state import InitBlockState
-from dask_dml.ensemble._booster import round_mantissa
 from dask_dml.ensemble._grower import TreeParameters
 from dask_dml.ensemble._solver import TrainingSetup
 from dask_dml.errors import DataError, DataWarning, IncompatibleError

@@ -1,8 +1,7 @@
-"""What blocks compute for gradient boosting: losses, gradients and their histograms."""
+"""What blocks compute for gradient boosting: losses and gradients."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, NamedTuple, Self
@@ -11,31 +10,21 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dask_dml import _kernels
-from dask_dml._engine.held_chunks import OpenStates, get_open_states
-from dask_dml._engine.query import Block, ShardResult
-from dask_dml._engine.sums import Node, Payload, add_all, cover_blocks
+from dask_dml._engine.sums import Payload, add_all
 from dask_dml._numerics.loss.compiled import compiled_loss
 from dask_dml._numerics.loss.losses import Loss
 from dask_dml._numerics.matrix.operations import BlockMatrix
 from dask_dml._numerics.matrix.sampling import Subsample
 from dask_dml._utils.batches import batch_slices
-from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml._utils.typing import Array
-from dask_dml.ensemble._binning import BinLayout
 from dask_dml.ensemble._block_state import (
-    NOT_GROWING,
     BlockArrays,
-    DenseBins,
-    HistogramQuery,
     StartTrees,
     TreeBlockState,
-    count_applied_splits,
-    lock_predictions,
-    partition_blocks,
 )
-from dask_dml.ensemble._leaf_quantiles import DIGIT_LAYOUT, bin_digits, rank_residuals
+from dask_dml.ensemble._leaf_quantiles import bin_digits, rank_residuals
 from dask_dml.ensemble._predictor import Trees
-from dask_dml.ensemble._quantization import GRADIENT_SCALE, GradientStats, Integers, ScaleRule
+from dask_dml.ensemble._quantization import GRADIENT_SCALE, GradientStats, ScaleRule
 from dask_dml.errors import DataError
 
 if TYPE_CHECKING:  # Workers import scikit-learn only if a scorer is used.
@@ -324,136 +313,3 @@ class BoostingBlockState(TreeBlockState):
         for (start, stop), upper_bits in zip(spans, upper, strict=True):
             upper_of_sample[self.sample_indices[0, start:stop]] = upper_bits
         return bin_digits(ranks, upper_of_sample)
-
-
-@dataclass(frozen=True)
-class StartBoostedTrees(StartTrees):
-    """Starts the trees on all open blocks of a process in one call, if that needs no Python."""
-
-    objective: BoostingObjective
-
-    is_aggregate = True
-
-    @property
-    def takes_open_states(self) -> bool:
-        is_compiled = compiled_loss(self.objective.loss) is not None
-        return is_compiled and self.objective.scorer is None and self.last is not None
-
-    def evaluate_shard(
-        self, n_blocks: int, blocks: Iterable[Block], worker: str
-    ) -> ShardResult[Any]:
-        watch = Stopwatch()
-        if (opened := get_open_states(blocks)) is not None:
-            with TreeBlockState.locked_together(opened.states):
-                if all(state.can_follow(self) for state in opened.states):
-                    return ShardResult(self._start_all(n_blocks, opened), watch.seconds, worker)
-        return super().evaluate_shard(n_blocks, blocks, worker)
-
-    def _start_all(self, n_blocks: int, opened: OpenStates) -> list[tuple[Node, Any]]:
-        states: Sequence[BoostingBlockState] = opened.states
-        loss = compiled_loss(self.objective.loss)
-        assert self.last is not None
-        assert loss is not None
-        splits = self.last.splits
-        runs = cover_blocks(n_blocks, opened.numbers)
-        blocks = [state.describe(self.objective, splits.n_nodes) for state in states]
-        with lock_predictions(states):
-            _kernels.finish_and_start_trees(
-                blocks,
-                layout=states[0].layout,
-                n_done=count_applied_splits(states, splits),
-                splits=splits,
-                last=self.last,
-                loss=loss,
-                subsample=self.objective.get_subsample(self.n_finished // self.last.n_trees),
-                run_edges=[0, *(run.stop for run in runs)],
-                n_threads=opened.n_threads,
-            )
-            for state in states:
-                state.n_splits = 0
-                state.is_quantized = False
-                state.n_finished = self.n_finished
-        return [(run.node, blocks[run.start].store.sums) for run in runs]
-
-
-@dataclass(frozen=True, slots=True)
-class Histograms(Payload):
-    """Per-bin sums of gradients, hessians and sample counts for some tree nodes."""
-
-    sums: Integers | None  # shape (nodes, 3, bins); None means that all sums are zero
-
-    def __add__(self, other: Self) -> Self:
-        return type(self)(add_all(self.sums, other.sums))
-
-    @property
-    def zero(self) -> Self:
-        """Empty histograms; this declares that the order of additions is free (see `TreeSum`)."""
-        return type(self)(None)
-
-
-@dataclass(frozen=True)
-class BuildHistograms(HistogramQuery[Histograms]):
-    """Builds the histograms of the gradients and hessians of some nodes, for all features."""
-
-    scales: NDArray[Any]  # the `GradientScale` of each tree
-    dtype: np.dtype[Any]  # integer type of the histograms
-
-    is_aggregate = True
-
-    @property
-    def takes_open_states(self) -> bool:
-        return True
-
-    @property
-    def seed(self) -> int:
-        """The seed for the rounding of the gradients."""
-        return get_rounding_seed(self.start)
-
-    def _allocate(self, state: BoostingBlockState, layout: BinLayout) -> Integers:
-        return state.buffer_pool.empty((len(self.nodes), 3, int(layout.offsets[-1])), self.dtype)
-
-    def _build_level(self, states: Sequence[BoostingBlockState], n_threads: int) -> Histograms:
-        splits = self.splits
-        layout = states[0].layout
-        sums = self._allocate(states[0], layout)
-        n_done = count_applied_splits(states, splits)
-        blocks = [state.locate(splits.n_nodes) for state in states]
-        unrounded = [state.unrounded for state in states if not state.is_quantized]
-        for state in states:  # If the kernel fails half way, the trees have to be started again.
-            state.n_splits = NOT_GROWING
-        _kernels.build_level(self, blocks, n_done, unrounded, layout, sums, n_threads)
-        for state, n_applied in zip(states, n_done, strict=True):
-            state.is_quantized = True
-            state.n_splits = splits.first + max(n_applied, len(splits.table))
-        return Histograms(sums)
-
-
-@dataclass(frozen=True)
-class BuildResidualHistograms(BuildHistograms):
-    """Builds a histogram of the residuals in each leaf, in order to find their quantile.
-
-    Residuals are mapped to 20-bit integers. The first pass bins them by their upper 10 bits, and
-    the second by their lower 10 bits; see `_leaf_quantiles`.
-    """
-
-    # The upper 10 bits of each leaf's quantile, as found by the first pass. Empty during that pass.
-    upper: NDArray[np.int64]
-
-    is_aggregate = True
-
-    @property
-    def takes_open_states(self) -> bool:
-        return False  # The residuals are binned by NumPy, which needs a thread for each shard.
-
-    def _build_level(self, states: Sequence[BoostingBlockState], n_threads: int) -> Histograms:
-        # The kernel reads the bins of the residuals in place of the blocks' data.
-        of_residuals = []
-        for state, block in zip(
-            states, partition_blocks(states, self.splits, n_threads), strict=True
-        ):
-            state.quantize(self.scales, self.start)
-            bins = state.bin_residuals(self.nodes[:, 0], self.upper)
-            of_residuals.append(block._replace(dense=DenseBins(bins), sparse=None))
-        sums = self._allocate(states[0], DIGIT_LAYOUT)
-        _kernels.build_histograms(of_residuals, DIGIT_LAYOUT, self.scales, self.nodes, sums)
-        return Histograms(sums)

@@ -34,6 +34,7 @@ NODE = np.dtype(
         ("column", np.int64),
         ("children", np.int64),
         ("pool_slot", np.int64),
+        ("n_listed", np.int64),
         ("n_features", np.int64),
         ("selection", np.int64),
         ("can_split", np.bool_),

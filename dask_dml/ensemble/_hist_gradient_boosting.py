@@ -62,12 +62,12 @@ from dask_dml.ensemble._base import (
     TreeRegressor,
     bin_rows,
 )
+from dask_dml.ensemble._baseline import round_mantissa
 from dask_dml.ensemble._binning import BinnedSummaryQuery, Binner
 from dask_dml.ensemble._block_state import BlockSamples, InitBlockState
 from dask_dml.ensemble._booster import (
     BoostingSettings,
     BoostingSolver,
-    round_mantissa,
 )
 from dask_dml.ensemble._early_stopping import (
     LOSSES,

@@ -25,6 +25,7 @@ from dask_dml.ensemble._block_state import StartTrees, lock_predictions
 from dask_dml.ensemble._gradients import BoostingBlockState, BoostingSums, SplitSettings
 from dask_dml.ensemble._grower import FlatTrees, Growth
 from dask_dml.ensemble._quantization import Integers, ScaleRule
+from dask_dml.ensemble._sparse_histograms import SparseHistograms
 
 
 class HistogramPool(NamedTuple):
@@ -68,6 +69,7 @@ class GrowTrees(Query[Any]):
     start: StartTrees
     growth: Growth
     pool: HistogramPool
+    room_for_cells: SparseHistograms | None  # of a request, if the data is sparse
     settings: SplitSettings
     scales: NDArray[Any]  # the `GradientScale` of each tree
     seed: int  # for the rounding of the gradients

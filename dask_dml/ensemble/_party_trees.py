@@ -41,12 +41,8 @@ from dask_dml.ensemble._block_state import (
     StartTrees,
     partition_blocks,
 )
-from dask_dml.ensemble._gradients import (
-    BoostingBlockState,
-    BuildHistograms,
-    BuildResidualHistograms,
-    Histograms,
-)
+from dask_dml.ensemble._boosting_queries import BuildHistograms, BuildResidualHistograms, Histograms
+from dask_dml.ensemble._gradients import BoostingBlockState
 from dask_dml.ensemble._grower import GrownTrees, Splits
 from dask_dml.ensemble._predictor import Ensemble, Trees
 from dask_dml.ensemble._quantization import Integers

@@ -30,6 +30,10 @@ _MOVE = np.dtype(
     ],
     align=True,
 )
+# See `Step` there.
+_STEP = np.dtype(
+    [("to_left_child", np.int32), ("column", np.uint16), ("low", np.uint8), ("extent", np.uint8)]
+)
 
 
 class TreeArrays(NamedTuple):
@@ -55,6 +59,7 @@ class MoveTable(NamedTuple):
     starts: NDArray[np.int64]  # The rules of tree t are `moves[starts[t] : starts[t + 1]]`.
     # A sample whose label (slot) is s after all the rules of tree t is at node `nodes[t, s]`.
     nodes: NDArray[np.int64]
+    steps: NDArray[Any]  # for samples that walk down a tree, one for each node
 
 
 @dataclass(frozen=True)
@@ -289,6 +294,7 @@ class Trees:
             moves=np.empty(self._count_bit_runs(bitset_ends), _MOVE),
             starts=np.zeros(len(self) + 1, np.int64),
             nodes=np.zeros((len(self), _kernels.MAX_SLOTS), np.int64),
+            steps=np.zeros(len(self.children), _STEP),
         )
         _kernels.build_moves(self.kernel_arrays, bitset_ends, table)
         return table

@@ -11,7 +11,8 @@ from support.bits import unaligned
 
 from dask_dml import _kernels
 from dask_dml.ensemble import RandomForestClassifier, RandomForestRegressor
-from dask_dml.ensemble._bagging import BuildSparseHistograms, SparseHistograms
+from dask_dml.ensemble._bagging import BuildSparseHistograms
+from dask_dml.ensemble._sparse_histograms import SparseHistograms
 from dask_dml.errors import FitError
 
 ROWS = np.arange(90.0)

@@ -114,6 +114,7 @@ def test_any_histogram_can_be_searched(first_call):
             built=ROOT[0, :1],
             pool=rng.integers(limits.min, limits.max, query.pool.slots.shape, dtype),
             first_slot=0,
+            sparse=None,
             table=table,
             first_child=2,
             features=replace(parameters, layout=layout),

@@ -17,7 +17,7 @@ from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml.ensemble import HistGradientBoostingClassifier as Classifier
 from dask_dml.ensemble import HistGradientBoostingRegressor as Regressor
 from dask_dml.ensemble._block_state import BLOCK_STATE
-from dask_dml.ensemble._gradients import BuildHistograms
+from dask_dml.ensemble._boosting_queries import BuildHistograms
 from dask_dml.ensemble._local_growth import GrowTrees
 
 RNG = np.random.default_rng(0)

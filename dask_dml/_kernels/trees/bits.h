@@ -38,6 +38,14 @@ ALWAYS_INLINE void flip_bit(View<uint64_t> bitset, uint64_t index) {
     bitset[index / WORD_BITS] ^= uint64_t{1} << (index % WORD_BITS);
 }
 
+// Call `visit` with the index of each set bit of word number `w` of a bitset, in ascending order.
+template <class Visit>
+ALWAYS_INLINE void for_each_set_bit(Index w, uint64_t word, Visit visit) {
+    for (; word != 0; word &= word - 1) {  // This clears the lowest set bit.
+        visit(WORD_BITS * w + __builtin_ctzll(word));
+    }
+}
+
 // Fill the bitset of a numeric split, which sends the bins from 1 to `last` to the left.
 inline void send_left_up_to(View<uint64_t> bitset, Index last, bool is_missing_left) {
     const Index last_word = last / WORD_BITS;

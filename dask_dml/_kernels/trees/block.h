@@ -50,7 +50,7 @@ struct SparseColumn {
 // Sparse binned data, both as a CSR and as a CSC matrix. The XOR with the zero bin is undone.
 struct SparseBins {
     View<const int64_t> row_starts;
-    View<const uint32_t> row_bins;  // numbered across all features, as in a histogram
+    View<const uint32_t> row_bins;  // numbered as in a histogram, and ascending in each row
     View<const int64_t> column_starts;
     View<const int32_t> column_rows;
     View<const uint8_t> column_bins;

@@ -62,13 +62,24 @@ template <class Int>
 struct GrowthQuery {
     Growth growth;
     HistogramPool<Int> pool;
+    std::optional<LevelCells<int64_t>> room_for_cells;
     SplitSettings settings;
     View<GradientScale> scales;
     uint64_t seed;
     Index max_request_nodes;
     std::optional<Iterations> iterations;
     View<int64_t> n_requests;
-    FIELDS(growth, pool, settings, scales, seed, max_request_nodes, iterations, n_requests)
+    FIELDS(
+        growth,
+        pool,
+        room_for_cells,
+        settings,
+        scales,
+        seed,
+        max_request_nodes,
+        iterations,
+        n_requests
+    )
 };
 
 template <class Int>
@@ -128,13 +139,24 @@ class Booster {
             request(i, REQUEST_TREE) = growth_.table.at(built[i]).tree;
         }
         const View<Int, 3> slots = query_.pool.slots;
-        open_.build_histograms(
-            query_.scales, request, slots.slice(first_slot, first_slot + built.size())
-        );
+        std::optional<LevelCells<const int64_t>> sparse;
+        if (query_.room_for_cells) {
+            const auto [cells, all_starts, count_bits] = *query_.room_for_cells;
+            const View<int64_t> starts = all_starts.slice(0, built.size() + 1);
+            open_.build_histograms(
+                query_.scales, request, LevelCells<int64_t>{cells, starts, count_bits}
+            );
+            sparse = {cells, starts, count_bits};
+        } else {
+            open_.build_histograms(
+                query_.scales, request, slots.slice(first_slot, first_slot + built.size())
+            );
+        }
         find_best_splits(
             built,
             slots,
             first_slot,
+            sparse,
             growth_.table,
             /*first_child=*/growth_.lengths[N_NODES],
             growth_.features,
@@ -261,6 +283,9 @@ Index grow_trees(
     require_shape("n_requests", query.n_requests, {n_iterations});
     require(query.max_request_nodes > 0, "max_request_nodes must be positive");
     require(!blocks.empty() && n_trees > 0 && n_iterations > 0, "there must be a block and a tree");
+    if (query.room_for_cells) {
+        query.room_for_cells->check(query.max_request_nodes);
+    }
     if (query.iterations) {
         require_shape("next_paths", query.iterations->next_paths, {n_iterations, n_trees});
         require_shape("losses", query.iterations->losses, {n_iterations, N_SUBSETS});

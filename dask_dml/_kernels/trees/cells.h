@@ -1,4 +1,4 @@
-// The histograms of a forest's nodes.
+// The histograms of a forest's nodes, and those of boosting on sparse data; see cell_sums.h.
 //
 // Most nodes of a forest's trees have far fewer samples than a histogram has bins, so its
 // histograms are *sparse*: they list only the occupied *cells*, and only for the features that the
@@ -22,11 +22,11 @@ using Cells = View<const int64_t, 2>;
 
 // A faulty worker may send any numbers, and the overflow of a signed integer is undefined.
 
-ALWAYS_INLINE int64_t wrapping_add(uint64_t a, uint64_t b) {
+ALWAYS_INLINE int64_t add_modulo(uint64_t a, uint64_t b) {
     return static_cast<int64_t>(a + b);
 }
 
-ALWAYS_INLINE int64_t wrapping_subtract(uint64_t a, uint64_t b) {
+ALWAYS_INLINE int64_t subtract_modulo(uint64_t a, uint64_t b) {
     return static_cast<int64_t>(a - b);
 }
 
@@ -37,16 +37,16 @@ struct SampleSums {
     int64_t target;
 
     ALWAYS_INLINE void operator+=(SampleSums other) {
-        n_samples = wrapping_add(n_samples, other.n_samples);
-        weight = wrapping_add(weight, other.weight);
-        target = wrapping_add(target, other.target);
+        n_samples = add_modulo(n_samples, other.n_samples);
+        weight = add_modulo(weight, other.weight);
+        target = add_modulo(target, other.target);
     }
 
     ALWAYS_INLINE SampleSums operator-(SampleSums other) const {
         return {
-            wrapping_subtract(n_samples, other.n_samples),
-            wrapping_subtract(weight, other.weight),
-            wrapping_subtract(target, other.target)
+            subtract_modulo(n_samples, other.n_samples),
+            subtract_modulo(weight, other.weight),
+            subtract_modulo(target, other.target)
         };
     }
 };
@@ -85,7 +85,7 @@ struct CellFormat {
     }
 
     ALWAYS_INLINE void write(View<int64_t> cell, uint64_t key, SampleSums sums) const {
-        cell[KEY_AND_COUNT] = wrapping_add(key << count_bits, sums.n_samples);
+        cell[KEY_AND_COUNT] = add_modulo(key << count_bits, sums.n_samples);
         cell[WEIGHT] = sums.weight;
         if (!has_classes()) {
             cell[TARGET] = sums.target;
@@ -93,7 +93,7 @@ struct CellFormat {
     }
 };
 
-// See `SparseHistograms` in ensemble/_bagging.py.
+// See `SparseHistograms` in ensemble/_sparse_histograms.py.
 struct SparseHistograms {
     Cells cells;
     View<const int64_t> starts;
@@ -110,6 +110,17 @@ struct SparseHistograms {
     }
 };
 
+// Move some of the `cells` forward to row `first`, and return the row after them.
+inline Index move_cells(View<int64_t, 2> moved, View<int64_t, 2> cells, Index first) {
+    const Index stop = first + moved.shape(0);
+    if (!moved.empty()) {
+        std::memmove(
+            cells.slice(first, stop).bytes(), moved.bytes(), moved.size() * sizeof(int64_t)
+        );
+    }
+    return stop;
+}
+
 // Threads take a forest's nodes in tasks of about this many cells.
 constexpr Index TASK_CELLS = 1 << 13;
 
@@ -118,7 +129,7 @@ inline std::vector<Index> divide_into_tasks(View<const int64_t> starts) {
     std::vector<Index> edges = {0};
     for (Index i = 1; i < starts.size(); i++) {
         const bool is_full =
-            wrapping_subtract(uint64_t(starts[i]), starts[edges.back()]) >= TASK_CELLS;
+            subtract_modulo(uint64_t(starts[i]), starts[edges.back()]) >= TASK_CELLS;
         if (is_full || i == starts.size() - 1) {
             edges.push_back(i);
         }

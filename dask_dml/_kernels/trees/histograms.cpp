@@ -1,29 +1,6 @@
 #include "trees/histograms.h"
 
-#include <cmath>
-
 namespace dml {
-namespace {
-
-// Round toward zero. A proper scale keeps `x` in range, but the cast must be defined in any case.
-ALWAYS_INLINE int64_t to_integer(double x) {
-    constexpr double limit = 0x1p62;
-    return std::fabs(x) < limit ? static_cast<int64_t>(x) : 0;
-}
-
-ALWAYS_INLINE IntegerSums<int64_t> read_sample(
-    View<const int32_t> contributions, GradientScale scale, Index i
-) {
-    if (scale.is_packed()) {
-        return {scale.unpack_gradient(contributions[i]), scale.unpack_hessian(contributions[i]), 1};
-    }
-    const View<const float> floats = contributions.reinterpret<const float>();
-    return {
-        to_integer(floats[2 * i] * scale.gradient), to_integer(floats[2 * i + 1] * scale.hessian), 1
-    };
-}
-
-}  // namespace
 
 template <class Int>
 void build_any_histogram(
@@ -66,14 +43,7 @@ void build_any_histogram(
     // The samples that store no value for a feature belong to its zero bin. Dense blocks have no
     // such samples, so for them this adds 0.
     for (Index feature = 0; feature < layout.n_features(); feature++) {
-        const Bins<Int> feature_bins(histogram, layout, feature);
-        const IntegerSums<int64_t> stored = feature_bins.total();
-        feature_bins.add(
-            layout.zero_bins[feature],
-            {wrapping_subtract(total.gradients, stored.gradients),
-             wrapping_subtract(total.hessians, stored.hessians),
-             wrapping_subtract(total.count, stored.count)}
-        );
+        Bins<Int>(histogram, layout, feature).complete(layout.zero_bins[feature], total);
     }
 }
 

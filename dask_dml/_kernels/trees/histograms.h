@@ -5,6 +5,8 @@
 // packed.
 #pragma once
 
+#include <cmath>
+
 #include "trees/block.h"
 #include "trees/gradients.h"
 
@@ -80,6 +82,19 @@ struct Bins {
         }
         return sums;
     }
+
+    // Add to one bin what all bins together lack of the `whole`.
+    void complete(Index b, IntegerSums<int64_t> whole) const {
+        IntegerSums<Int> present;
+        for (Index k = 0; k < size(); k++) {
+            present.add((*this)[k]);
+        }
+        gradients[b] =
+            wrapping_add(wrapping_subtract(gradients[b], present.gradients), whole.gradients);
+        hessians[b] =
+            wrapping_add(wrapping_subtract(hessians[b], present.hessians), whole.hessians);
+        counts[b] = wrapping_add(wrapping_subtract(counts[b], present.count), whole.count);
+    }
 };
 
 template <class Int>
@@ -87,6 +102,24 @@ void add_histogram_row(View<Int> sums, View<Int> added) {
     for (Index i = 0; i < sums.size(); i++) {
         sums[i] = wrapping_add(sums[i], added[i]);
     }
+}
+
+// Round toward zero. A proper scale keeps `x` in range, but the cast must be defined in any case.
+ALWAYS_INLINE int64_t to_integer(double x) {
+    constexpr double limit = 0x1p62;
+    return std::fabs(x) < limit ? static_cast<int64_t>(x) : 0;
+}
+
+ALWAYS_INLINE IntegerSums<int64_t> read_sample(
+    View<const int32_t> contributions, GradientScale scale, Index i
+) {
+    if (scale.is_packed()) {
+        return {scale.unpack_gradient(contributions[i]), scale.unpack_hessian(contributions[i]), 1};
+    }
+    const View<const float> floats = contributions.reinterpret<const float>();
+    return {
+        to_integer(floats[2 * i] * scale.gradient), to_integer(floats[2 * i + 1] * scale.hessian), 1
+    };
 }
 
 // Some of a node's in-bag samples, which lie in one block.

@@ -95,7 +95,7 @@ struct Totals {
     void add(Cells cells, CellFormat format) {
         for (Index k = 0; k < cells.shape(0); k++) {
             int64_t& class_weight = class_weights[format.get_label(cells[k])];
-            class_weight = wrapping_add(class_weight, cells(k, WEIGHT));
+            class_weight = add_modulo(class_weight, cells(k, WEIGHT));
             sums += format.get_sums(cells[k]);
         }
         if (format.has_classes()) {
@@ -108,7 +108,7 @@ struct Totals {
         sums = parent.sums - sums;
         for (Index label = 0; label < class_weights.size(); label++) {
             class_weights[label] =
-                wrapping_subtract(parent.class_weights[label], class_weights[label]);
+                subtract_modulo(parent.class_weights[label], class_weights[label]);
         }
     }
 };
@@ -215,9 +215,9 @@ Cut scan_bins(
             if constexpr (has_classes) {
                 const Index label = format.get_label(cell);
                 const int64_t old_left = left_weights[label];
-                const int64_t new_left = wrapping_add(old_left, cell[WEIGHT]);
-                const int64_t old_right = wrapping_subtract(totals.class_weights[label], old_left);
-                const int64_t new_right = wrapping_subtract(totals.class_weights[label], new_left);
+                const int64_t new_left = add_modulo(old_left, cell[WEIGHT]);
+                const int64_t old_right = subtract_modulo(totals.class_weights[label], old_left);
+                const int64_t new_right = subtract_modulo(totals.class_weights[label], new_left);
                 left_weights[label] = new_left;
                 left_terms += compute_term<criterion>(new_left) - compute_term<criterion>(old_left);
                 right_terms +=

@@ -13,6 +13,8 @@ constexpr Index PARTS_PER_THREAD = 4;
 constexpr Index MIN_UPDATES_PER_BIN = 8;
 // Those histograms take at most about this much memory.
 constexpr double MAX_SPARE_BYTES = 1 << 26;
+// For sparse data, a further part needs another visit to each sample.
+constexpr Index MIN_SPARSE_UPDATES = 1 << 16;
 
 // A block whose gradients are still floats; see `quantize_gradients`.
 struct UnroundedBlock {
@@ -21,7 +23,7 @@ struct UnroundedBlock {
     FIELDS(contributions, first)
 };
 
-// See `BuildHistograms` in ensemble/_gradients.py.
+// See `BuildHistograms` in ensemble/_boosting_queries.py.
 struct LevelRequest {
     Splits splits;
     View<const int64_t, 2> nodes;
@@ -31,14 +33,14 @@ struct LevelRequest {
 };
 
 // Do all that a request for histograms asks of the blocks of a process.
-template <class Int>
+template <class Histograms>
 void build_level(
     const LevelRequest& request,
     const std::vector<Block>& blocks,
     const std::vector<Index>& n_done,
     const std::vector<UnroundedBlock>& unrounded,
     const BinLayout& layout,
-    View<Int, 3> histograms,
+    Histograms histograms,
     Index n_threads
 ) {
     OpenBlocks open(blocks, layout, n_threads);
@@ -127,8 +129,16 @@ void OpenBlocks::partition(Splits splits, const std::vector<Index>& n_done) {
     });
 }
 
+void OpenBlocks::check_request(View<const GradientScale> scales, View<const int64_t, 2> nodes)
+    const {
+    require_shape("nodes", nodes, {nodes.shape(0), N_REQUEST_FIELDS});
+    for (const Block& block : blocks_) {
+        require_shape("contributions", block.contributions, {scales.size(), 2 * block.n_samples()});
+    }
+}
+
 std::vector<OpenBlocks::Part> OpenBlocks::divide_nodes(
-    View<const int64_t, 2> nodes, Index histogram_bytes
+    View<const int64_t, 2> nodes, double min_updates, double max_parts
 ) const {
     std::vector<Index> sizes(nodes.shape(0));
     double n_samples = 0.0;
@@ -138,16 +148,14 @@ std::vector<OpenBlocks::Part> OpenBlocks::divide_nodes(
         }
         n_samples += sizes[i];
     }
-    const double min_size = MIN_UPDATES_PER_BIN * layout_.total_bins() / updates_per_sample_;
-    const double fair_size = n_samples / (n_threads_ > 1 ? PARTS_PER_THREAD * n_threads_ : 1);
-    const double affordable_size = n_samples * histogram_bytes / MAX_SPARE_BYTES;
-    const double part_size = std::max({min_size, fair_size, affordable_size, 1.0});
+    const double part_size =
+        std::max({min_updates / updates_per_sample_, n_samples / max_parts, 1.0});
 
     std::vector<Part> parts;
     for (Index i = 0; i < nodes.shape(0); i++) {
         const Index n_parts = std::max<Index>(sizes[i] / part_size + 0.5, 1);
         for (Index k = 0; k < n_parts; k++) {
-            parts.push_back({i, sizes[i] * k / n_parts, sizes[i] * (k + 1) / n_parts});
+            parts.push_back({i, sizes[i] * k / n_parts, sizes[i] * (k + 1) / n_parts, sizes[i]});
         }
     }
     return parts;
@@ -174,14 +182,14 @@ void OpenBlocks::build_histograms(
 ) {
     const Index n_nodes = nodes.shape(0);
     const Index n_bins = layout_.total_bins();
-    require_shape("nodes", nodes, {n_nodes, N_REQUEST_FIELDS});
+    check_request(scales, nodes);
     require_shape("histograms", histograms, {n_nodes, N_HISTOGRAM_ROWS, n_bins});
-    for (const Block& block : blocks_) {
-        require_shape("contributions", block.contributions, {scales.size(), 2 * block.n_samples()});
-    }
 
     // A node's first part goes to its histogram, and each further one to the next spare histogram.
-    const std::vector<Part> parts = divide_nodes(nodes, N_HISTOGRAM_ROWS * n_bins * sizeof(Int));
+    const double n_useful = n_threads_ > 1 ? PARTS_PER_THREAD * n_threads_ : 1;
+    const double n_affordable = MAX_SPARE_BYTES / (N_HISTOGRAM_ROWS * n_bins * sizeof(Int));
+    const std::vector<Part> parts =
+        divide_nodes(nodes, MIN_UPDATES_PER_BIN * n_bins, std::min(n_useful, n_affordable));
     const Index n_parts = parts.size();
     const auto spares = empty<Int>(n_parts - n_nodes, N_HISTOGRAM_ROWS, n_bins);
     const auto is_first = [&](Index k) {
@@ -219,6 +227,68 @@ template void OpenBlocks::
 template void OpenBlocks::
     build_histograms(View<const GradientScale>, View<const int64_t, 2>, View<int64_t, 3>);
 
+// Return the first feature before which the blocks store this fraction of their values.
+Index OpenBlocks::find_feature(Index numerator, Index denominator) const {
+    const auto count_before = [&](Index feature) {
+        double n_values = 0.0;
+        for (const Block& block : blocks_) {
+            n_values +=
+                block.sparse ? block.sparse->column_starts[feature] : feature * block.n_samples();
+        }
+        return n_values;
+    };
+    Index stop = layout_.n_features();
+    const double n_wanted = count_before(stop) * numerator / std::max(denominator, Index{1});
+    Index start = 0;
+    while (start < stop) {
+        const Index middle = (start + stop) / 2;
+        if (count_before(middle) < n_wanted) {
+            start = middle + 1;
+        } else {
+            stop = middle;
+        }
+    }
+    return start;
+}
+
+void OpenBlocks::build_histograms(
+    View<const GradientScale> scales, View<const int64_t, 2> nodes, LevelCells<int64_t> level
+) {
+    const Index n_bins = layout_.total_bins();
+    check_request(scales, nodes);
+    level.check(nodes.shape(0));
+    require(level.cells.shape(0) >= nodes.shape(0) * n_bins, "cells is too short for these nodes");
+
+    // A part takes all samples and its share of the features, so no cells have to be merged.
+    const std::vector<Part> parts = divide_nodes(nodes, MIN_SPARSE_UPDATES, n_threads_);
+    std::vector<View<int64_t, 2>> filled(parts.size());
+    const Index n_threads = limit_threads(n_threads_, CellSums::count_bytes(layout_));
+    run_in_team(parts.size(), n_threads, [&](Index k, Index seat) {
+        const auto [position, start, stop, size] = parts[k];
+        const Index first_feature = find_feature(start, size);
+        const Index stop_feature = stop == size ? layout_.n_features() : find_feature(stop, size);
+        const Index tree = nodes(position, REQUEST_TREE);
+        const auto samples = select_rows(nodes(position, REQUEST_NODE), {position, 0, size, size});
+        auto& sums = workspaces_[seat].cell_sums;
+        if (!sums) {
+            sums.emplace(layout_);
+        }
+        sums->add(samples, tree, get_scale(scales, tree), first_feature, stop_feature);
+        const View<int64_t, 2> room = level.cells.slice(
+            position * n_bins + layout_.offsets[first_feature],
+            position * n_bins + layout_.offsets[stop_feature]
+        );
+        filled[k] = room.slice(0, sums->flush(first_feature, stop_feature, level.format(), room));
+    });
+
+    Index n_cells = 0;
+    level.starts[0] = 0;
+    for (size_t k = 0; k < parts.size(); k++) {
+        n_cells = move_cells(filled[k], level.cells, n_cells);
+        level.starts[parts[k].position + 1] = n_cells;
+    }
+}
+
 std::vector<Block> list_arrays(const std::vector<BoostedBlock>& blocks) {
     std::vector<Block> arrays;
     for (const BoostedBlock& block : blocks) {
@@ -255,7 +325,10 @@ void add_block_sums(const std::vector<BoostedBlock>& blocks, Index start, Index 
 
 void bind_open_blocks(Module& module) {
     module.add_constant("HESSIANS", HESSIANS);
-    module.add_kernel<build_level<int32_t>, build_level<int64_t>>(
+    module.add_kernel<
+        build_level<View<int32_t, 3>>,
+        build_level<View<int64_t, 3>>,
+        build_level<LevelCells<int64_t>>>(
         "build_level", "request, blocks, n_done, unrounded, layout, histograms, n_threads"
     );
     module.add_kernel<partition_samples>(

@@ -2,6 +2,7 @@
 #pragma once
 
 #include "loss/losses.h"
+#include "trees/cell_sums.h"
 #include "trees/packed_sums.h"
 #include "trees/partition.h"
 
@@ -38,11 +39,17 @@ class OpenBlocks {
         View<const GradientScale> scales, View<const int64_t, 2> nodes, View<Int, 3> histograms
     );
 
+    // The same as lists of cells. Those must have room for all bins of each node.
+    void build_histograms(
+        View<const GradientScale> scales, View<const int64_t, 2> nodes, LevelCells<int64_t> level
+    );
+
   private:
     // What a thread keeps from one level to the next.
     struct Workspace {
         std::optional<Buffer<int32_t>> scratch;
         std::optional<PackedSums> packed_sums;
+        std::optional<CellSums> cell_sums;
     };
 
     // Some consecutive samples of the node at a position of a request.
@@ -50,9 +57,15 @@ class OpenBlocks {
         Index position;
         Index start;
         Index stop;
+        Index node_size;
     };
 
-    std::vector<Part> divide_nodes(View<const int64_t, 2> nodes, Index histogram_bytes) const;
+    void check_request(View<const GradientScale> scales, View<const int64_t, 2> nodes) const;
+    // Divide a level into about `max_parts` or fewer, each with about `min_updates` or more.
+    std::vector<Part> divide_nodes(
+        View<const int64_t, 2> nodes, double min_updates, double max_parts
+    ) const;
+    Index find_feature(Index numerator, Index denominator) const;
     std::vector<BlockRows> select_rows(Index node_id, Part part) const;
 
     std::vector<Block> blocks_;

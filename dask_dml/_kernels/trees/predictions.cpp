@@ -45,14 +45,28 @@ struct Move {
     }
 };
 
+// All that a walk needs of most nodes, in so few bytes that a large tree stays in the cache.
+struct Step {
+    enum : int32_t { AT_LEAF = 0, BY_BITSET = -1 };
+
+    int32_t to_left_child;  // the distance, or one of the above
+    uint16_t column;        // a narrow feature
+    // The bins from `low` to `low + extent` go left.
+    uint8_t low;
+    uint8_t extent;
+    FIELDS(to_left_child, column, low, extent)
+};
+
 // See `MoveTable` in ensemble/_predictor.py.
 struct MoveTable {
     View<Move> moves;
     View<Index> starts;
     View<Index, 2> nodes;
-    FIELDS(moves, starts, nodes)
+    View<Step> steps;
+    FIELDS(moves, starts, nodes, steps)
 
-    void check(Index n_trees) const {
+    void check(Index n_trees, Index n_nodes) const {
+        require_shape("steps", steps, {n_nodes});
         require_shape("starts", starts, {n_trees + 1});
         require_shape("nodes", nodes, {n_trees, MAX_SLOTS});
     }
@@ -63,12 +77,36 @@ struct MoveTable {
     }
 };
 
-// Translate the first `MAX_SLOTS - 1` splits of each tree into moves.
+// Return the step of a split, whose bitset ends at `bitset_end`.
+Step make_step(const TreeArrays& trees, Tree tree, Index node, Index bitset_end) {
+    const Index stop = checked_index("bitset_ends", bitset_end, trees.bitsets.size() + 1);
+    const Index start = checked_index("bitset_starts", trees.bitset_starts[node], stop);
+    Index n_left = 0;
+    Index first = 0;
+    Index last = 0;
+    for (Index w = start; w < stop; w++) {
+        if (const uint64_t word = trees.bitsets[w]) {
+            first = n_left ? first : WORD_BITS * (w - start) + __builtin_ctzll(word);
+            last = WORD_BITS * (w - start + 1) - 1 - __builtin_clzll(word);
+            n_left += __builtin_popcountll(word);
+        }
+    }
+    const Index distance = trees.get_left_child(tree, node) - node;
+    const Index column = trees.columns[node];
+    const bool is_narrow_range =
+        stop - start <= count_words(NARROW_BINS) && n_left == last - first + 1;
+    if (!is_narrow_range || distance > INT32_MAX || column < 0 || column > UINT16_MAX) {
+        return {Step::BY_BITSET, 0, 0, 0};
+    }
+    return {int32_t(distance), uint16_t(column), uint8_t(first), uint8_t(last - first)};
+}
+
+// Translate the first `MAX_SLOTS - 1` splits of each tree into moves, and all nodes into steps.
 //
 // The bins that go left at a node are given by `bitsets[bitset_starts[node] : bitset_ends[node]]`.
 void build_moves(TreeArrays trees, View<const Index> bitset_ends, MoveTable table) {
     trees.check();
-    table.check(trees.n_trees());
+    table.check(trees.n_trees(), trees.n_nodes());
     require_shape("bitset_ends", bitset_ends, {trees.n_nodes()});
 
     const auto slot_of_node = zeros<uint8_t>(trees.n_nodes());
@@ -76,6 +114,10 @@ void build_moves(TreeArrays trees, View<const Index> bitset_ends, MoveTable tabl
     table.starts[0] = 0;
     for (Index t = 0; t < trees.n_trees(); t++) {
         const Tree tree = trees.get_tree(t);
+        for (Index node = tree.root; node < tree.end; node++) {
+            table.steps[node] =
+                trees.is_leaf(node) ? Step{} : make_step(trees, tree, node, bitset_ends[node]);
+        }
         const View<Index> node_of_slot = table.nodes[t];
         node_of_slot[0] = tree.root;
         Index n_slots = 1;
@@ -150,6 +192,7 @@ Slots apply_moves(View<Move> moves, View<const uint8_t, 2> batch, const BinLayou
 // depth of a leaf.
 void walk_to_leaves(
     const TreeArrays trees,
+    View<Step> steps,
     Tree tree,
     View<const uint8_t, 2> samples,
     const BinLayout layout,
@@ -162,14 +205,21 @@ void walk_to_leaves(
         Index n_kept = 0;
         for (Index k = 0; k < n_walking; k++) {
             walking[n_kept] = walking[k];
-            n_kept += !trees.is_leaf(nodes[walking[k]]);
+            n_kept += steps[nodes[walking[k]]].to_left_child != Step::AT_LEAF;
         }
         n_walking = n_kept;
         for (Index k = 0; k < n_walking; k++) {
             const Index i = walking[k];
             const Index node = nodes[i];
-            const Index bin = layout.get_bin(samples[i], trees.get_column(node, layout));
-            nodes[i] = trees.get_left_child(tree, node) + 1 - trees.goes_left(node, bin);
+            const Step step = steps[node];
+            if (step.to_left_child == Step::BY_BITSET) {
+                const Index bin = layout.get_bin(samples[i], trees.get_column(node, layout));
+                nodes[i] = trees.get_left_child(tree, node) + 1 - trees.goes_left(node, bin);
+                continue;
+            }
+            const uint8_t bin = samples(i, checked_index("columns", step.column, layout.n_narrow));
+            const bool goes_right = static_cast<uint8_t>(bin - step.low) > step.extent;
+            nodes[i] = checked_index("steps", node + step.to_left_child + goes_right, steps.size());
         }
     }
 }
@@ -205,7 +255,7 @@ void add_predictions(
     const Index n_outputs = raw_predictions.shape(0);
     layout.check();
     trees.check();
-    table.check(trees.n_trees());
+    table.check(trees.n_trees(), trees.n_nodes());
     require_shape("bins", bins, {n_rows, layout.width()});
     require_shape("raw_predictions", raw_predictions, {n_outputs, n_rows});
 
@@ -236,7 +286,7 @@ void add_predictions(
             }
             const bool has_slot_for_each_leaf = tree.end - tree.root < 2 * MAX_SLOTS;
             if (!uses_moves || !has_slot_for_each_leaf) {
-                walk_to_leaves(trees, tree, batch, layout, leaves);
+                walk_to_leaves(trees, table.steps, tree, batch, layout, leaves);
             }
             if (has_rows_of_values) {
                 add_rows(trees.values, leaves.slice(0, n), output, by_sample);

@@ -4,6 +4,7 @@
 #include "trees/selection.h"
 
 #include <algorithm>
+#include <cmath>
 #include <queue>
 
 namespace dml {
@@ -174,6 +175,26 @@ bool make_best_splits(const Growth& growth, Index tree) {
     return are_last_splits;
 }
 
+// Without a limit on the splits, none is ever displaced, so all that were just found are made.
+void make_all_splits(const Growth& growth) {
+    const View<int64_t> pending = growth.pending.slice(0, growth.lengths[N_PENDING]);
+    const std::vector<Index> examined(pending.begin(), pending.end());
+    growth.lengths[N_PENDING] = 0;
+    const auto split_if_found = [&](Index node_id) {
+        const Node& node = growth.table.at(node_id);
+        if (node.gain > 0.0 && !node.is_split) {
+            make_split(growth, node_id);
+            add_pending_child(growth, node);
+        }
+    };
+    for (const Index node_id : examined) {
+        split_if_found(node_id);
+        if (node_id >= growth.n_trees()) {
+            split_if_found(node_id ^ 1);  // its sibling
+        }
+    }
+}
+
 void check_and_split_best_nodes(const Growth& growth) {
     growth.check();
     split_best_nodes(growth);
@@ -305,6 +326,9 @@ void Growth::check() const {
 }
 
 void split_best_nodes(const Growth& growth) {
+    if (std::isinf(growth.limits.max_splits)) {
+        return make_all_splits(growth);
+    }
     std::vector<bool> was_examined(growth.n_trees());
     for (Index node_id : growth.pending.slice(0, growth.lengths[N_PENDING])) {
         was_examined[checked_index("tree", growth.table.at(node_id).tree, growth.n_trees())] = true;

@@ -15,14 +15,6 @@ namespace {
 // features it draws.
 enum RequestColumn : Index { NODE_INDEX, NODE_TREE, NODE_PATH, NODE_FEATURES, N_REQUEST_COLUMNS };
 
-// Call `visit` with the index of each set bit of word number `w` of a bitset, in ascending order.
-template <class Visit>
-ALWAYS_INLINE void for_each_set_bit(Index w, uint64_t word, Visit visit) {
-    for (; word != 0; word &= word - 1) {  // This clears the lowest set bit.
-        visit(WORD_BITS * w + __builtin_ctzll(word));
-    }
-}
-
 // Draws random subsets of the features, by Floyd's algorithm.
 class FeatureSampler {
   public:
@@ -360,10 +352,7 @@ void build_sparse_histograms(
     starts[0] = 0;
     for (Index task = 0; task < n_tasks; task++) {
         const Index first = starts[edges[task]];
-        const View<int64_t, 2> moved = cells.slice(first, first + filled[task].shape(0));
-        if (moved.begin() != filled[task].begin()) {
-            std::copy(filled[task].begin(), filled[task].end(), moved.begin());
-        }
+        move_cells(filled[task], cells, first);
         for (Index i = edges[task]; i < edges[task + 1]; i++) {
             starts[i + 1] = first + stops[i];
         }
@@ -386,11 +375,11 @@ Index merge_cells(Cells one, Cells other, Index count_bits, View<int64_t, 2> out
         const Index is_in_other = other_key <= one_key;
         const View<int64_t> sum = out[n_out];
         for (Index k = 0; k < sum.size(); k++) {
-            sum[k] = wrapping_add(is_in_one * one(i, k), is_in_other * other(j, k));
+            sum[k] = add_modulo(is_in_one * one(i, k), is_in_other * other(j, k));
         }
         // The key shares an integer with the count, but only the counts should add up.
         const uint64_t key_added_twice = is_in_one * is_in_other * one_key;
-        sum[KEY_AND_COUNT] = wrapping_subtract(sum[KEY_AND_COUNT], key_added_twice << count_bits);
+        sum[KEY_AND_COUNT] = subtract_modulo(sum[KEY_AND_COUNT], key_added_twice << count_bits);
         i += is_in_one;
         j += is_in_other;
     }

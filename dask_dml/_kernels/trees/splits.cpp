@@ -9,6 +9,7 @@
 #include "core/elementary.h"
 #include "core/team.h"
 #include "trees/gain_screen.h"
+#include "trees/pooled_histograms.h"
 
 namespace dml {
 namespace {
@@ -477,13 +478,16 @@ class SplitSearch {
           settings_(settings),
           scales_(scales),
           sampler_(features.layout.n_features()),
-          thresholds_(WORD_BITS * table.bitsets.shape(1), settings.max_thresholds) {}
+          thresholds_(WORD_BITS * table.bitsets.shape(1), settings.max_thresholds),
+          feature_bins_(empty<Int>(N_HISTOGRAM_ROWS, WORD_BITS * table.bitsets.shape(1))) {}
 
     // Write a node's best split to the table, with its children in two rows from `left_child` on.
-    void examine(Index node_id, View<Int, 2> histogram, Index left_child) {
+    template <class Slot>
+    void examine(Index node_id, Slot histogram, Index left_child) {
         const BinLayout& layout = features_.layout;
         Node& node = table_.nodes[node_id];
-        const SearchedNode searched = describe(node, histogram);
+        const IntegerSums<int64_t> total = histogram.total();
+        const SearchedNode searched = describe(node, total);
         const auto [G, H, N] = searched.sums;
         const bool is_root = node_id < scales_.size();
         if (is_root) {
@@ -499,19 +503,17 @@ class SplitSearch {
         const double unit = searched.gradient_unit;
         const double noise = MIN_GAIN_TO_NOISE * unit * unit * N / H - ROUNDING * searched.loss;
         BestSplit best{std::max(noise, settings_.min_gain), searched.sums, table_.bitsets[node_id]};
-        const View<Int> counts = histogram[COUNTS];
         for (const Index feature : sampler_.draw(table_, node, settings_)) {
-            const Int n_zeros = counts[layout.offsets[feature] + layout.zero_bins[feature]];
-            if (n_zeros > N - settings_.min_samples_leaf) {
+            const auto bins = histogram.read(feature, total, settings_.min_samples_leaf);
+            if (!bins) {
                 continue;  // In sparse data, this rules out most features.
             }
-            const Bins<Int> bins(histogram, layout, feature);
             const double gain_before = best.gain;
             if (layout.is_category[feature]) {
-                improve_by_categories(best, searched, bins);
+                improve_by_categories(best, searched, *bins);
             } else {
                 const uint64_t seed = mix_bits(mix_bits(node.path) + feature);
-                thresholds_.improve(best, searched, bins, features_.monotonic_cst[feature], seed);
+                thresholds_.improve(best, searched, *bins, features_.monotonic_cst[feature], seed);
             }
             if (best.gain > gain_before) {
                 node.column = feature;
@@ -528,8 +530,13 @@ class SplitSearch {
         }
     }
 
+    SparseSlot<Int> open_sparse(View<Int, 2> slot, const Node& node) const {
+        checked_index("n_listed", node.n_listed, slot.shape(1) / 2 + 1);
+        return {slot, features_.layout, node.n_listed, feature_bins_};
+    }
+
   private:
-    SearchedNode describe(const Node& node, View<Int, 2> histogram) const {
+    SearchedNode describe(const Node& node, IntegerSums<int64_t> total) const {
         const GradientScale scale = get_scale(scales_, node.tree);
         SearchedNode searched;
         searched.rule = get_rule(node.lower, node.upper);
@@ -537,8 +544,6 @@ class SplitSearch {
         searched.hessian_unit = 1.0 / scale.hessian;
         searched.min_samples_leaf = settings_.min_samples_leaf;
         searched.min_hessian_leaf = scale.min_hessian;
-        // Every sample is in exactly one bin of the first feature.
-        const IntegerSums<int64_t> total = Bins<Int>(histogram, features_.layout, 0).total();
         searched.sums = searched.to_floats(total);
         searched.screen = {total, searched.rule.l2 * scale.hessian, searched.min_samples_leaf};
         const double G = searched.sums.gradients;
@@ -564,14 +569,8 @@ class SplitSearch {
     View<const GradientScale> scales_;
     FeatureSampler sampler_;
     ThresholdSearch<Int> thresholds_;
+    Buffer<Int, 2> feature_bins_;
 };
-
-template <class Int>
-void subtract(View<Int> sums, View<Int> subtracted) {
-    for (Index i = 0; i < sums.size(); i++) {
-        sums[i] = wrapping_subtract(sums[i], subtracted[i]);
-    }
-}
 
 }  // namespace
 
@@ -580,6 +579,7 @@ void find_best_splits(
     View<const int64_t> built,
     View<Int, 3> pool,
     Index first_slot,
+    std::optional<LevelCells<const int64_t>> sparse,
     const NodeTable& table,
     Index first_child,
     const FeatureInfo& features,
@@ -595,6 +595,9 @@ void find_best_splits(
     require(0 <= first_slot && first_slot <= n_slots - n_built, "the pool is too short");
     require(0 <= first_child && first_child <= last_first_child, "the table is too short");
     require(n_threads > 0, "n_threads must be positive");
+    if (sparse) {
+        sparse->check(n_built);
+    }
 
     const Index n_bins = n_built * features.layout.total_bins();
     n_threads = std::clamp(n_bins / MIN_THREAD_BINS, Index{1}, n_threads);
@@ -609,16 +612,32 @@ void find_best_splits(
         if ((is_root && is_sibling) || !table.at(node_id).can_split) {
             return;
         }
-        Node& node = table.nodes[node_id];
-        node.pool_slot = built_slot;
-        if (is_sibling) {
-            node.pool_slot = checked_index("pool_slot", table.at(node.parent).pool_slot, n_slots);
-            subtract(pool[node.pool_slot].flat(), pool[built_slot].flat());
-        }
         if (!searches[seat]) {
             searches[seat].emplace(table, features, settings, scales);
         }
-        searches[seat]->examine(node_id, pool[node.pool_slot], first_child + 2 * task);
+        SplitSearch<Int>& search = *searches[seat];
+        const Index left_child = first_child + 2 * task;
+        Node& node = table.nodes[node_id];
+        node.pool_slot = is_sibling ? table.at(node.parent).pool_slot : built_slot;
+        const View<Int, 2> slot = pool[checked_index("pool_slot", node.pool_slot, n_slots)];
+        if (!sparse) {
+            const DenseSlot<Int> histogram(slot, features.layout);
+            if (is_sibling) {
+                histogram.subtract(pool[built_slot]);
+            }
+            return search.examine(node_id, histogram, left_child);
+        }
+        const Cells cells = sparse->histograms().get_cells(task / 2);
+        node.n_listed = is_sibling
+                            ? table.at(node.parent).n_listed
+                            : SparseSlot<Int>::choose_length(cells.shape(0), features.layout);
+        const SparseSlot<Int> histogram = search.open_sparse(slot, node);
+        if (is_sibling) {
+            histogram.subtract(cells, sparse->format());
+        } else {
+            histogram.assign(cells, sparse->format());
+        }
+        search.examine(node_id, histogram, left_child);
     });
 }
 
@@ -630,7 +649,8 @@ void bind_splits(Module& module) {
     module.add_constant("CHILDREN_PER_BUILT_NODE", CHILDREN_PER_BUILT_NODE);
     module.add_kernel<find_best_splits<int32_t>, find_best_splits<int64_t>>(
         "find_best_splits",
-        "built, pool, first_slot, table, first_child, features, settings, scales, n_threads"
+        "built, pool, first_slot, sparse, table, first_child, features, settings, scales, "
+        "n_threads"
     );
 }
 

@@ -1,7 +1,7 @@
 // Finds the best split of a boosted tree's nodes, and the values of their children.
 #pragma once
 
-#include "trees/histograms.h"
+#include "trees/cell_sums.h"
 #include "trees/nodes.h"
 
 namespace dml {
@@ -42,6 +42,7 @@ struct SplitSettings {
 //
 // - `pool`: has the histograms of the built nodes from `first_slot` on. A sibling's histogram is
 //   computed by subtraction from the parent's, which it overwrites.
+// - `sparse`: for sparse data, those histograms, which this puts into the pool.
 // - `first_child`: the first of 4 m free rows of the table.
 // - `scales`: the scale of each tree.
 template <class Int>
@@ -49,6 +50,7 @@ void find_best_splits(
     View<const int64_t> built,
     View<Int, 3> pool,
     Index first_slot,
+    std::optional<LevelCells<const int64_t>> sparse,
     const NodeTable& table,
     Index first_child,
     const FeatureInfo& features,

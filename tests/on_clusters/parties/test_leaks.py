@@ -73,8 +73,8 @@ from dask_dml.ensemble import (
     RandomForestClassifier,
     RandomForestRegressor,
 )
-from dask_dml.ensemble._bagging import SparseHistograms
-from dask_dml.ensemble._gradients import Histograms
+from dask_dml.ensemble._boosting_queries import Histograms
+from dask_dml.ensemble._sparse_histograms import SparseHistograms
 from dask_dml.errors import IncompatibleError, NoWorkersError
 from dask_dml.impute import SimpleImputer
 from dask_dml.inspection._party_report import analyze_at_parties
