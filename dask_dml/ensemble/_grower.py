@@ -7,6 +7,7 @@ is left to the solvers, whose kernels are in `_kernels/trees/splits.cpp` for boo
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -88,8 +89,9 @@ class TreeParameters:
         in one go once at most ``final_fraction`` of its splits remain to be made.
         """
         min_samples = max(self.min_samples_split, 2 * self.min_samples_leaf)
+        can_be_full = self.max_leaves == self.max_leaf_nodes
         return GrowthLimits(
-            max_splits=self.max_leaf_nodes - 1.0,
+            max_splits=self.max_leaf_nodes - 1.0 if can_be_full else math.inf,
             max_depth=float(self.max_depth),
             min_samples_split=float(min_samples),
             expected_min_gain=expected_min_gain,

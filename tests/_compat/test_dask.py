@@ -64,8 +64,8 @@ def test_categorize_operands(frame):
     ids=["ShuffleBase", "Merge", "DropDuplicates"],
 )
 def test_shuffle_expression_and_its_method_parameter(frame, shuffle):
-    assert not compat.has_arbitrary_order(frame)
-    assert compat.has_arbitrary_order(shuffle(frame))
+    assert not compat.has_arbitrary_order(frame, has_ties=lambda _: False)
+    assert compat.has_arbitrary_order(shuffle(frame), has_ties=lambda _: False)
     (frozen,) = compat.freeze_partitions(shuffle(frame))
     assert frozen.expr.operand(compat._shuffle_parameter(frozen.expr)) == "tasks"
 

@@ -7,6 +7,9 @@
 namespace dml {
 namespace {
 
+// The sums of a large vocabulary exceed the cache.
+constexpr Index PREFETCH_DISTANCE = 16;
+
 // Return how many of a row's ascending bins are below `bin`.
 ALWAYS_INLINE Index count_below(View<const uint32_t> bins, Index bin) {
     Index start = 0;
@@ -50,6 +53,7 @@ void CellSums::add(
                 const View<const uint32_t> bins = block.sparse->row(i);
                 Index k = first == 0 ? 0 : count_below(bins, first_bin);
                 for (; k < bins.size() && bins[k] < stop_bin; k++) {
+                    prefetch(sums, bins[std::min(k + PREFETCH_DISTANCE, bins.size() - 1)]);
                     add_to_bin(bins[k], added);
                 }
                 continue;

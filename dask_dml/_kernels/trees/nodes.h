@@ -27,7 +27,7 @@ struct Node {
     Index column;      // the feature of that split
     Index children;    // index of the left child
     Index pool_slot;   // for boosting, where the node's histogram is stored
-    Index n_listed;    // for sparse data, how it is stored; see `SparseSlot`
+    Index n_listed;    // for sparse data, how it is stored; see `ListSlot`
     Index n_features;  // for forests, how many features the node draws
     Index selection;   // the number of the latest selection of best splits that included this node
     bool can_split;

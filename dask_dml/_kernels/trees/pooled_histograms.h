@@ -5,7 +5,24 @@
 
 namespace dml {
 
-// The histogram of dense data.
+// The cells of a node of sparse data; see cell_sums.h.
+struct NodeCells {
+    Cells cells;
+    CellFormat format;
+
+    Index size() const { return cells.shape(0); }
+
+    Index get_bin(Index k) const { return format.get_bin(cells[k]); }
+
+    // `sign` is 1 or -1.
+    IntegerSums<int64_t> get_sums(Index k, uint64_t sign) const {
+        const SampleSums sums = format.get_sums(cells[k]);
+        const auto apply = [=](int64_t sum) { return static_cast<int64_t>(sign * sum); };
+        return {apply(sums.target), apply(sums.weight), apply(sums.n_samples)};
+    }
+};
+
+// A slot that has the sums of all bins.
 template <class Int>
 class DenseSlot {
   public:
@@ -17,6 +34,13 @@ class DenseSlot {
         for (Index i = 0; i < sums.size(); i++) {
             sums[i] = wrapping_subtract(sums[i], subtracted[i]);
         }
+    }
+
+    void subtract(NodeCells cells) const { add(cells, -1); }
+
+    void assign(NodeCells cells) const {
+        slot_.fill(0);
+        add(cells, 1);
     }
 
     // Every sample is in exactly one bin of the first feature.
@@ -32,128 +56,118 @@ class DenseSlot {
     }
 
   private:
+    void add(const NodeCells cells, Index sign) const {
+        const BinLayout layout = layout_;
+        const Bins<Int> bins(slot_, 0, layout.total_bins());
+        IntegerSums<int64_t> total;
+        for (Index k = 0; k < cells.size() && cells.get_bin(k) < layout.n_bins(0); k++) {
+            total.add(cells.get_sums(k, sign));
+        }
+        Index k = 0;
+        for (Index feature = 0; feature < layout.n_features(); feature++) {
+            IntegerSums<int64_t> zeros = total;
+            for (; k < cells.size() && cells.get_bin(k) < layout.offsets[feature + 1]; k++) {
+                const Index bin = checked_index("cells", cells.get_bin(k), bins.size());
+                bins.add(bin, cells.get_sums(k, sign));
+                zeros.add(cells.get_sums(k, -sign));
+            }
+            bins.add(layout.offsets[feature] + layout.zero_bins[feature], zeros);
+        }
+    }
+
     View<Int, 2> slot_;
     const BinLayout& layout_;
 };
 
-// The histogram of sparse data, whose zero bins are filled in only as they are read.
+// A slot for a node of sparse data that occupies few bins, as most do.
 //
-// Most nodes occupy few bins. Their slot then has a *list*: the sums of `Node::n_listed` bins at
-// its start, and their indices at the end of its counts. So they never touch all bins.
+// It lists the sums of `Node::n_listed` cells at its start, and their bins at the end of its
+// counts. So no step touches all bins.
 template <class Int>
-class SparseSlot {
+class ListSlot {
   public:
     // `scratch` has room for the bins of any one feature.
-    SparseSlot(View<Int, 2> slot, const BinLayout& layout, Index n_listed, View<Int, 2> scratch)
+    ListSlot(View<Int, 2> slot, const BinLayout& layout, Index n_listed, View<Int, 2> scratch)
         : slot_(slot),
           layout_(layout),
-          is_list_(n_listed > 0),
-          sums_(slot, 0, is_list_ ? n_listed : slot.shape(1)),
-          listed_bins_(slot[COUNTS].slice(slot.shape(1) - n_listed, slot.shape(1))),
+          sums_(slot, 0, checked_index("n_listed", n_listed, slot.shape(1) / 2 + 1)),
+          bins_(slot[COUNTS].slice(slot.shape(1) - n_listed, slot.shape(1))),
           scratch_(scratch) {}
 
-    // Return the `n_listed` of a histogram with so many cells; 0 if it should have all bins.
-    static Index choose_length(Index n_cells, const BinLayout& layout) {
-        constexpr Index min_bins_per_listed = 4;
-        return min_bins_per_listed * n_cells <= layout.total_bins() ? n_cells : 0;
+    // Return the `n_listed` of a node; 0 if it should get a `DenseSlot`.
+    static Index choose_length(NodeCells cells, const BinLayout& layout) {
+        constexpr Index min_bins_per_cell = 4;
+        return min_bins_per_cell * cells.size() <= layout.total_bins() ? cells.size() : 0;
     }
 
-    void assign(Cells cells, CellFormat format) const {
-        if (!is_list_) {
-            slot_.fill(0);
-        }
-        for (Index k = 0; k < cells.shape(0); k++) {
-            const Index bin = checked_index("cells", format.get_bin(cells[k]), slot_.shape(1));
-            const SampleSums sums = format.get_sums(cells[k]);
-            const Index at = is_list_ ? k : bin;
-            sums_.gradients[at] = sums.target;
-            sums_.hessians[at] = sums.weight;
-            sums_.counts[at] = sums.n_samples;
-            if (is_list_) {
-                listed_bins_[k] = bin;
-            }
+    void assign(NodeCells cells) const {
+        for (Index k = 0; k < cells.size(); k++) {
+            const IntegerSums<int64_t> sums = cells.get_sums(k, 1);
+            bins_[k] = checked_index("cells", cells.get_bin(k), slot_.shape(1));
+            sums_.gradients[k] = sums.gradients;
+            sums_.hessians[k] = sums.hessians;
+            sums_.counts[k] = sums.count;
         }
     }
 
     // The cells are those of some of this node's samples.
-    void subtract(Cells cells, CellFormat format) const {
+    void subtract(NodeCells cells) const {
         Index position = 0;
-        for (Index k = 0; k < cells.shape(0); k++) {
-            const Index bin = checked_index("cells", format.get_bin(cells[k]), slot_.shape(1));
-            while (position < listed_bins_.size() - 1 && listed_bins_[position] < bin) {
+        for (Index k = 0; k < cells.size(); k++) {
+            while (position < bins_.size() - 1 && bins_[position] < cells.get_bin(k)) {
                 position++;
             }
-            const SampleSums negated = SampleSums{} - format.get_sums(cells[k]);
-            sums_.add(
-                is_list_ ? position : bin, {negated.target, negated.weight, negated.n_samples}
-            );
+            sums_.add(position, cells.get_sums(k, -1));
         }
     }
 
-    IntegerSums<int64_t> total() {
-        const auto [start, stop] = locate(0);
-        return Bins<Int>(slot_, start, stop).total();
+    IntegerSums<int64_t> total() const {
+        return Bins<Int>(slot_, 0, skip_below(layout_.offsets[1], 0)).total();
     }
 
     // As for a `DenseSlot`. Features must be read in ascending order.
     std::optional<Bins<Int>> read(Index feature, IntegerSums<int64_t> total, double min_samples) {
-        const auto [start, stop] = locate(feature);
-        const Index zero_bin = layout_.zero_bins[feature];
-        // A list lacks the zero bin, except for the first feature, which need not be ruled out.
-        Int n_outside = is_list_ ? 0 : wrapping_subtract(Int{0}, sums_.counts[start + zero_bin]);
-        for (const Int count : sums_.counts.slice(start, stop)) {
-            n_outside = wrapping_add(n_outside, count);
+        const Index first_bin = layout_.offsets[feature];
+        const Index start = skip_below(first_bin, position_);
+        Int n_samples = 0;
+        for (position_ = start; is_below(layout_.offsets[feature + 1], position_); position_++) {
+            n_samples = wrapping_add(n_samples, sums_.counts[position_]);
         }
-        if (n_outside < min_samples) {
+        if (n_samples < min_samples) {
             return std::nullopt;
         }
-        const Bins<Int> bins =
-            is_list_ ? expand(feature, start, stop) : Bins<Int>(slot_, start, stop);
-        bins.complete(zero_bin, total);
-        return bins;
-    }
 
-  private:
-    // Return where a feature's sums start and stop.
-    std::pair<Index, Index> locate(Index feature) {
-        const Index first_bin = layout_.offsets[feature];
-        const Index stop_bin = layout_.offsets[feature + 1];
-        if (!is_list_) {
-            return {first_bin, stop_bin};
-        }
-        while (position_ < listed_bins_.size() && listed_bins_[position_] < first_bin) {
-            position_++;
-        }
-        Index stop = position_;
-        while (stop < listed_bins_.size() && listed_bins_[stop] < stop_bin) {
-            stop++;
-        }
-        return {position_, stop};
-    }
-
-    Bins<Int> expand(Index feature, Index start, Index stop) const {
         const Bins<Int> bins(scratch_, 0, layout_.n_bins(feature));
         bins.gradients.fill(0);
         bins.hessians.fill(0);
         bins.counts.fill(0);
-        for (Index k = start; k < stop; k++) {
-            const Index bin = listed_bins_[k] - layout_.offsets[feature];
-            const IntegerSums<Int> sums = sums_[k];
-            bins.add(
-                checked_index("cells", bin, bins.size()),
-                {sums.gradients, sums.hessians, sums.count}
-            );
+        for (Index k = start; k < position_; k++) {
+            const auto [gradients, hessians, count] = sums_[k];
+            const Index bin = checked_index("cells", bins_[k] - first_bin, bins.size());
+            bins.add(bin, {gradients, hessians, count});
         }
+        bins.complete(layout_.zero_bins[feature], total);
         return bins;
+    }
+
+  private:
+    bool is_below(Index bin, Index position) const {
+        return position < bins_.size() && bins_[position] < bin;
+    }
+
+    Index skip_below(Index bin, Index position) const {
+        while (is_below(bin, position)) {
+            position++;
+        }
+        return position;
     }
 
     View<Int, 2> slot_;
     const BinLayout& layout_;
-    bool is_list_;
     Bins<Int> sums_;
-    View<Int> listed_bins_;
+    View<Int> bins_;
     View<Int, 2> scratch_;
-    Index position_ = 0;  // in the list, of the feature that was read last
+    Index position_ = 0;  // after the cells of the feature that was read last
 };
 
 }  // namespace dml

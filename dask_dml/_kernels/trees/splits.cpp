@@ -530,8 +530,7 @@ class SplitSearch {
         }
     }
 
-    SparseSlot<Int> open_sparse(View<Int, 2> slot, const Node& node) const {
-        checked_index("n_listed", node.n_listed, slot.shape(1) / 2 + 1);
+    ListSlot<Int> open_list(View<Int, 2> slot, const Node& node) const {
         return {slot, features_.layout, node.n_listed, feature_bins_};
     }
 
@@ -627,17 +626,17 @@ void find_best_splits(
             }
             return search.examine(node_id, histogram, left_child);
         }
-        const Cells cells = sparse->histograms().get_cells(task / 2);
-        node.n_listed = is_sibling
-                            ? table.at(node.parent).n_listed
-                            : SparseSlot<Int>::choose_length(cells.shape(0), features.layout);
-        const SparseSlot<Int> histogram = search.open_sparse(slot, node);
-        if (is_sibling) {
-            histogram.subtract(cells, sparse->format());
-        } else {
-            histogram.assign(cells, sparse->format());
+        const NodeCells cells{sparse->histograms().get_cells(task / 2), sparse->format()};
+        const auto update_and_examine = [&](auto histogram) {
+            is_sibling ? histogram.subtract(cells) : histogram.assign(cells);
+            search.examine(node_id, histogram, left_child);
+        };
+        node.n_listed = is_sibling ? table.at(node.parent).n_listed
+                                   : ListSlot<Int>::choose_length(cells, features.layout);
+        if (node.n_listed > 0) {
+            return update_and_examine(search.open_list(slot, node));
         }
-        search.examine(node_id, histogram, left_child);
+        update_and_examine(DenseSlot<Int>(slot, features.layout));
     });
 }
 
