@@ -19,7 +19,7 @@ PIP := $(BIN)/python -m pip --disable-pip-version-check
 # The tests start hundreds of processes, which should not all have to parse the sources again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help install kernels demo test test-slow test-all test-soak test-newest test-lowest test-upstream test-platforms test-sanitizers test-deployments coverage lint format docs dist image bench clean
+.PHONY: help install kernels demo test test-slow test-all test-soak test-newest test-lowest test-upstream test-platforms test-sanitizers test-races test-deployments coverage lint format docs dist image bench clean
 .DEFAULT_GOAL := help
 
 help:
@@ -30,6 +30,7 @@ help:
 	@echo "make test-newest, test-lowest, test-upstream  run them with other versions of the libraries"
 	@echo "make test-platforms  fit models on Windows, ARM and an old x86 CPU, under wine and qemu"
 	@echo "make test-sanitizers  run the kernels under AddressSanitizer and UBSan"
+	@echo "make test-races  run the threads of the kernels under ThreadSanitizer"
 	@echo "make test-deployments  run jobs on Slurm, dask-gateway, SSH, Kubernetes and an emulated EC2, on this machine"
 	@echo "make lint      check Python and C++     make format    let ruff and clang-format rewrite"
 	@echo "make docs      build docs/_build/html   make bench     measure, beside other programs"
@@ -211,6 +212,17 @@ test-sanitizers: $(VENV)/.stamp-dev
 	DASK_DML__INSTRUCTION_SET=baseline PYTHONMALLOC=malloc $(call run-sanitized-tests,tests/_kernels)
 	$(call run-sanitized-tests,tests/_kernels $(FAMILY_TESTS))
 	$(SANITIZE) OMP_NUM_THREADS=1 $(BIN)/python tests/fuzzing/run.py saved_files --attempts 200
+
+# The sanitizer needs fixed addresses, and does not survive a fork.
+RACES := build/races
+test-races: $(VENV)/.stamp-dev
+	$(call copy-package,$(RACES))
+	$(call build-kernels,build,--output $(RACES)/dask_dml/_kernels,CXX=g++ CXXFLAGS='-fsanitize=thread -O1 -g1')
+	PYTHONPATH="$(CURDIR)/$(RACES)" PYTHONSAFEPATH=1 OPENBLAS_NUM_THREADS=1 \
+	  TSAN_OPTIONS=halt_on_error=1:ignore_noninstrumented_modules=1 \
+	  setarch -R env LD_PRELOAD="$$(g++ -print-file-name=libtsan.so)" \
+	  $(BIN)/python -m pytest --capture=sys -m 'not soak' -k 'not forked' \
+	  $(patsubst %,tests/ensemble/test_%.py,local_growth sparse forests)
 
 # $(call probe,PLATFORM,INSTRUCTION_SET). wine exits with status 0 even after a crash.
 probe = $(PLATFORMS)/$(1)/python tests/platforms/probe.py $(PLATFORMS)/results | tee $(PLATFORMS)/$(1)/log && \

@@ -32,7 +32,7 @@ from dask_dml.ensemble._block_state import (
 from dask_dml.ensemble._grower import GrownTrees, TreeGrower, TreeParameters, with_siblings
 from dask_dml.ensemble._predictor import Trees
 from dask_dml.ensemble._solver import EnsembleSolver, EnsembleState, TrainingSetup
-from dask_dml.ensemble._sparse_histograms import WRONG_HISTOGRAMS, SparseHistograms
+from dask_dml.ensemble._sparse_histograms import CELL_BYTES, WRONG_HISTOGRAMS, SparseHistograms
 from dask_dml.errors import FitError
 from dask_dml.metrics._r2 import SquaredErrors
 
@@ -43,7 +43,6 @@ _TREE_ROW_BYTES = 8
 _NODE_BYTES = 160
 # More trees in a batch save requests, but their histograms should not be much larger than this.
 _BATCH_CELLS = 2**20
-_CELL_BYTES = 24
 # Threads divide a request by nodes if it has this many, and otherwise by blocks.
 _MIN_SHARED_NODES = 16
 
@@ -343,9 +342,7 @@ class ForestSolver(EnsembleSolver):
         n_features = np.maximum(nodes["n_features"][pending], self._n_features)
         nodes["n_features"][pending] = n_features
         n_cells = _bound_cells(nodes["n_samples"][pending], n_features, self._cells_per_feature)
-        n_within_limit = np.searchsorted(
-            _CELL_BYTES * n_cells.cumsum(), _solver.MAX_HISTOGRAM_BYTES
-        )
+        n_within_limit = np.searchsorted(CELL_BYTES * n_cells.cumsum(), _solver.MAX_HISTOGRAM_BYTES)
         n_requested = max(int(n_within_limit), 1)
         # Stacking uint64 with int64 would give floats, which cannot hold the hashes.
         paths = nodes["path"][pending].view(np.int64)

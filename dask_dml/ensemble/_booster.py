@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
 import numpy as np
@@ -17,7 +17,6 @@ from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.query import Query
 from dask_dml._engine.solver import check_convergence
 from dask_dml._numerics.loss.compiled import compiled_loss
-from dask_dml._numerics.matrix.buffer_pool import BufferPool
 from dask_dml._partitions.memory.buffer_manager import reclaim_memory
 from dask_dml._utils.resources import n_cores
 from dask_dml._utils.typing import Array
@@ -49,7 +48,7 @@ from dask_dml.ensemble._quantization import (
     choose_histogram_dtype,
 )
 from dask_dml.ensemble._solver import EnsembleSolver, EnsembleState, TrainingSetup
-from dask_dml.ensemble._sparse_histograms import WRONG_HISTOGRAMS, SparseHistograms
+from dask_dml.ensemble._sparse_histograms import CELL_BYTES, WRONG_HISTOGRAMS, SparseHistograms
 from dask_dml.errors import FitError, IncompatibleError
 
 # Each request for histograms costs a few milliseconds on a cluster. A tree that has reached its
@@ -128,10 +127,9 @@ class BoostingSolver(EnsembleSolver):
         self._quantile_search: QuantileSearch | None = None
         self._has_baseline = settings.is_baseline_exact or len(setup.initial.trees) > 0
         # Parties add up histograms of a fixed size.
-        self._lists_cells = (
+        self._may_list_cells = (
             setup.summary.is_sparse and not setup.run.executor.source.columns.is_owned
         )
-        self._buffer_pool = BufferPool()
         self._grows_locally = _can_grow_locally(setup.run.executor)
         self._n_call_iterations = 1  # for which the next `GrowTrees` gets room
         self._trees_ahead = Trees.none()  # with those that it has grown, but not reported yet
@@ -160,7 +158,20 @@ class BoostingSolver(EnsembleSolver):
 
     @property
     def _max_request_nodes(self) -> int:
-        return max(_solver.MAX_HISTOGRAM_BYTES // self._node_bytes, 1)
+        node_bytes = CELL_BYTES * self._n_bins if self._lists_cells else self._node_bytes
+        return max(_solver.MAX_HISTOGRAM_BYTES // node_bytes, 1)
+
+    @property
+    def _lists_cells(self) -> bool:
+        """Whether the current trees get sparse histograms, whose sums have 32 bits."""
+        return self._may_list_cells and self._dtype == np.int32
+
+    @cached_property
+    def _room_for_cells(self) -> SparseHistograms:
+        parameters = self._parameters
+        return allocate_cells(
+            self._max_request_nodes, parameters.layout, parameters.n_rows, np.empty
+        )
 
     @property
     def _max_value(self) -> float:
@@ -183,17 +194,11 @@ class BoostingSolver(EnsembleSolver):
         self._make_room_in_pool(n_pending)
         growth = grower.lend(_kernels.CHILDREN_PER_BUILT_NODE * n_pending)
         iterations = self._plan_iterations(start.n_finished, grower)
-        room_for_cells = None
-        if self._lists_cells:
-            parameters = self._parameters
-            room_for_cells = allocate_cells(
-                self._max_request_nodes, parameters.layout, parameters.n_rows, self._buffer_pool
-            )
         return GrowTrees(
             start=start,
             growth=growth,
             pool=HistogramPool(self._pool, n_used=np.array([self._n_pooled], np.int64)),
-            room_for_cells=room_for_cells,
+            room_for_cells=self._room_for_cells if self._lists_cells else None,
             settings=self._settings.splits,
             scales=self._scales,
             seed=get_rounding_seed(start),
@@ -434,16 +439,15 @@ class BoostingSolver(EnsembleSolver):
         self._make_room_in_pool(n_built)
         self._n_pooled += n_built
         first_child = grower.reserve(_kernels.CHILDREN_PER_BUILT_NODE * n_built)
-        sparse = histograms if isinstance(histograms, SparseHistograms) else None
-        if sparse is None:
+        if not isinstance(histograms, SparseHistograms):
             self._pool[first_slot : first_slot + n_built] = histograms
-        elif sparse.is_malformed:
+        elif histograms.is_malformed or not histograms.fits_bins(self._n_bins):
             raise FitError(WRONG_HISTOGRAMS)
         _kernels.find_best_splits(
             built,
             pool=self._pool,
             first_slot=first_slot,
-            sparse=sparse,
+            sparse=histograms if isinstance(histograms, SparseHistograms) else None,
             table=grower.table,
             first_child=first_child,
             features=self._parameters,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Self
 
@@ -14,7 +14,6 @@ from dask_dml._engine.held_chunks import OpenStates, get_open_states
 from dask_dml._engine.query import Block, ShardResult
 from dask_dml._engine.sums import Node, Payload, add_all, cover_blocks
 from dask_dml._numerics.loss.compiled import compiled_loss
-from dask_dml._numerics.matrix.buffer_pool import BufferPool
 from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml.ensemble._binning import BinLayout
 from dask_dml.ensemble._block_state import (
@@ -153,18 +152,18 @@ class BuildCells(BuildHistograms):
     ) -> SparseHistograms:
         state = states[0]
         room = allocate_cells(
-            len(self.nodes), state.layout, state.samples.n_total, state.buffer_pool
+            len(self.nodes), state.layout, state.samples.n_total, state.buffer_pool.empty
         )
         self._fill(room, states, n_threads)
         return replace(room, cells=room.cells[: room.starts[-1]])
 
 
 def allocate_cells(
-    n_nodes: int, layout: BinLayout, n_rows: int, pool: BufferPool
+    n_nodes: int, layout: BinLayout, n_rows: int, allocate: Callable[..., NDArray[Any]]
 ) -> SparseHistograms:
     """Return room for the histograms of some nodes of sparse data, most of which stays unused."""
     n_columns = 3  # the bin with its count, the hessians and the gradients
-    cells = pool.empty((n_nodes * int(layout.offsets[-1]), n_columns), np.int64)
+    cells = allocate((n_nodes * int(layout.offsets[-1]), n_columns), np.int64)
     return SparseHistograms(cells, np.empty(n_nodes + 1, np.int64), count_bits=n_rows.bit_length())
 
 

@@ -12,6 +12,7 @@ from dask_dml import _kernels
 from dask_dml._engine.miscalculation import MISCALCULATED
 from dask_dml._engine.sums import Payload
 
+CELL_BYTES = 24  # at most
 WRONG_HISTOGRAMS = f"the histograms of a node do not match its bins, so {MISCALCULATED}"
 
 
@@ -45,6 +46,13 @@ class SparseHistograms(Payload):
             return len(self.cells) > 0
         spans_cells = starts[0] == 0 and starts[-1] == len(self.cells)
         return not spans_cells or bool(np.count_nonzero(starts[1:] < starts[:-1]))
+
+    def fits_bins(self, n_bins: int) -> bool:
+        """Whether the keys of each node's cells ascend, and are all below ``n_bins``."""
+        keys = self.cells[:, 0] >> self.count_bits
+        descents = np.flatnonzero(keys[1:] <= keys[:-1]) + 1
+        is_in_range = keys.min(initial=0) >= 0 and keys.max(initial=0) < n_bins
+        return bool(is_in_range and np.isin(descents, self.starts).all())
 
     @property
     def zero(self) -> Self:

@@ -14,13 +14,14 @@ from dask_dml.cluster._lloyd import SelectDistantRows
 from dask_dml.ensemble import HistGradientBoostingRegressor, RandomForestRegressor
 from dask_dml.ensemble._bagging import BuildSparseHistograms
 from dask_dml.ensemble._binning import SampleRows
+from dask_dml.ensemble._boosting_queries import BuildCells
 from dask_dml.errors import FitError
 
 FOREST = RandomForestRegressor(n_estimators=2)
 BOOSTING = HistGradientBoostingRegressor(max_iter=1, max_leaf_nodes=None)
 
 
-@pytest.mark.slow(ci_cases=9)
+@pytest.mark.slow(ci_cases=11)
 @pytest.mark.parametrize(
     ("model", "kind", "array", "index", "error"),
     [
@@ -29,6 +30,8 @@ BOOSTING = HistGradientBoostingRegressor(max_iter=1, max_leaf_nodes=None)
         (FOREST, BuildSparseHistograms, "starts", -1, 2**40),
         (FOREST, BuildSparseHistograms, "cells", (0, 0), 2**62),
         (FOREST, BuildSparseHistograms, "cells", (1, 0), -(2**62)),
+        (BOOSTING, BuildCells, "starts", -1, 2**40),
+        (BOOSTING, BuildCells, "cells", (0, 0), 2**62),
         (BOOSTING, SampleRows, "rows.indices", 0, 2**30),
         (BOOSTING, SampleRows, "rows.indptr", 1, 2**30),
         (KMeans(2), SelectDistantRows, "rows.indices", 0, -(2**30)),
@@ -52,6 +55,7 @@ def test_a_malformed_answer_can_be_added_and_stops_the_fit(
         return result
 
     monkeypatch.setattr(kind, "evaluate_shard", miscalculate)
+    monkeypatch.setattr("dask_dml.ensemble._booster._can_grow_locally", lambda _: False)
     X = np.random.default_rng(0).normal(size=(300, 3))
     blocks = da.from_array(X, chunks=(100, -1)).map_blocks(csr_array)
     with pytest.raises(FitError, match="a worker has miscalculated"):

@@ -1,6 +1,7 @@
 """Times trees, forests, k-means and PCA on grids of shapes, beside other programs; run by run.py.
 
-Every program has its default parameters and both cores, and fits in a process of its own:
+Every program has its default parameters and, unless the grid says otherwise, both cores. The
+programs take turns, each in a process of its own, and the median of their runs counts:
 ``python grids.py PROGRAM GRID SCALE`` prints the seconds and the loss of each shape as JSON.
 """
 
@@ -47,6 +48,7 @@ class Grid(NamedTuple):
     target: float  # for the time over that of the fastest peer
     shapes: tuple[Shape, ...]
     mean_target: float = math.inf  # for the geometric mean of those ratios
+    n_runs: int = 1
 
 
 SMALL = Shape(2_000, 8), Shape(2_000, 200, 0), Shape(10_000, 20, 5), Shape(50_000, 20)
@@ -56,16 +58,22 @@ LARGE = (
     Shape(200_000, 200, 2, 50),
     Shape(200_000, 24, 10, 30),
 )
+ONE_CORE = Shape(1_000_000, 24), Shape(100_000, 200, 2, 50), Shape(200_000, 24, 10, 30)
+ON_WORKERS = Shape(4_000_000, 24, 2, 40), Shape(1_000_000, 24), Shape(200_000, 200, 2, 50)
+BOOSTERS = LIGHTGBM, QUANTIZED, XGBOOST, SKLEARN
 FORESTS = Shape(2_000, 8), Shape(5_000, 20, 0), Shape(2_000, 200), Shape(50_000, 20, 2, 30)
 CLUSTERS = Shape(10_000, 10, 8), Shape(1_000_000, 4, 8), Shape(500_000, 24, 25)
 GRIDS = {
-    "boosting-large": Grid("boosting", (LIGHTGBM, QUANTIZED, XGBOOST, SKLEARN), 0.5, LARGE, 0.5),
-    "boosting-small": Grid("boosting", (SKLEARN,), 1.5, SMALL),
-    "boosting-sparse": Grid("boosting of TF-IDF", (LIGHTGBM,), 4.0, (Shape(10_000, 50_000),)),
-    "boosting-dask": Grid("boosting on two workers", (LIGHTGBM,), math.inf, LARGE, 1.0),
-    "forests": Grid("forest", (SKLEARN,), 1.5, FORESTS),
+    "boosting-large": Grid("boosting", BOOSTERS, 0.5, LARGE, 0.5, n_runs=5),
+    "boosting-one-core": Grid("boosting on one core", BOOSTERS, 0.48, ONE_CORE, n_runs=5),
+    "boosting-small": Grid("boosting", BOOSTERS, 0.8, SMALL, n_runs=5),
+    "boosting-sparse": Grid(
+        "boosting of TF-IDF", (LIGHTGBM,), 0.8, (Shape(10_000, 50_000),), n_runs=5
+    ),
+    "boosting-dask": Grid("boosting on two workers", (LIGHTGBM,), 0.75, ON_WORKERS, n_runs=5),
+    "forests": Grid("forest", (SKLEARN,), 0.8, FORESTS, n_runs=5),
     "forests-classes": Grid(
-        "forest", (SKLEARN,), 2.0, (Shape(4_000, 7, 30), Shape(20_000, 16, 30))
+        "forest", (SKLEARN,), 0.8, (Shape(4_000, 7, 30), Shape(20_000, 16, 30)), n_runs=5
     ),
     "kmeans-lloyd": Grid(
         "k-means, 10 iterations from the same start",
@@ -198,6 +206,8 @@ def run_program(python: str, program: str, name: str, scale: float) -> list[list
     say(f"  {program}")
     environment = {key: value for key, value in os.environ.items() if key != "OMP_NUM_THREADS"}
     command = [python, __file__, program, name, str(scale)]
+    if name == "boosting-one-core":
+        command = ["taskset", "--cpu-list", str(min(os.sched_getaffinity(0))), *command]
     done = subprocess.run(command, stdout=subprocess.PIPE, env=environment, check=True)
     return json.loads(done.stdout.splitlines()[-1])
 
@@ -216,12 +226,18 @@ def bench_grid(name: str, scale: float, python: str) -> Part:
     """Compare our time for each shape with that of the fastest peer."""
     grid = GRIDS[name]
     figures = []
-    ours = run_program(sys.executable, OURS, name, scale)
-    theirs = {peer: run_program(python, peer, name, scale) for peer in grid.peers}
+    pythons = {OURS: sys.executable} | dict.fromkeys(grid.peers, python)
+    runs = [
+        {program: run_program(each, program, name, scale) for program, each in pythons.items()}
+        for _ in range(grid.n_runs)
+    ]
+    theirs = {each: np.median([run[each] for run in runs], axis=0).tolist() for each in pythons}
+    ours = theirs.pop(OURS)
     for number, (shape, (seconds, loss)) in enumerate(zip(grid.shapes, ours, strict=True)):
         peer = min(theirs, key=lambda peer, number=number: theirs[peer][number])
         peer_s, peer_loss = theirs[peer][number]
         detail = f"{seconds:.3g} s against {peer_s:.3g} s; loss {loss:.4g} against {peer_loss:.4g}"
+        detail += f"; medians of {grid.n_runs} runs" if grid.n_runs > 1 else ""
         what = f"{describe(name, shape, scale)}, time over {peer}"
         figures.append(Figure(what, seconds / peer_s, "x", grid.target, detail))
     if math.isfinite(grid.mean_target):

@@ -51,6 +51,17 @@ def test_blocks_of_either_kind_give_the_same_trees(model, y):
         assert same_bits(model.fit(blocks, da.from_array(y, chunks=400))._ensemble, expected)
 
 
+@pytest.mark.parametrize("n_threads", [1, 5])
+def test_threads_share_the_words_of_a_vocabulary(n_threads, monkeypatch):
+    random = np.random.default_rng(0)
+    dense = random.random((4_000, 300)) * (random.random((4_000, 300)) < np.geomspace(1, 0.01, 300))
+    y = dense[:, ::20].sum(axis=1)
+    model = HistGradientBoostingRegressor(max_iter=2, max_leaf_nodes=200, min_samples_leaf=3)
+    expected = model.fit(dense, y)._ensemble
+    monkeypatch.setattr("dask_dml._engine.local_executor.n_cores", lambda: n_threads)
+    assert same_bits(model.fit(scipy.sparse.csr_array(dense), y)._ensemble, expected)
+
+
 @pytest.mark.parametrize(
     "model", [HistGradientBoostingClassifier(max_iter=5), RandomForestClassifier(3, max_depth=20)]
 )

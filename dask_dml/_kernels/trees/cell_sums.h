@@ -2,7 +2,7 @@
 //
 // They have the format of a regression forest's, see cells.h, with the hessians as weights and the
 // gradients as targets. Zero bins are left out, except that of the first feature, whose cells
-// therefore add up to the whole node.
+// therefore add up to the whole node. The sums must fit in 32 bits.
 #pragma once
 
 #include "core/buffer.h"
@@ -31,11 +31,12 @@ struct LevelCells {
 
 class CellSums {
   public:
+    // The sums of a bin, by `HistogramRow`, so that a single addition updates all three.
+    using Sums = uint32_t __attribute__((vector_size(16)));
+
     explicit CellSums(const BinLayout& layout);
 
-    static Index count_bytes(const BinLayout& layout) {
-        return layout.total_bins() * sizeof(SampleSums);
-    }
+    static Index count_bytes(const BinLayout& layout) { return layout.total_bins() * sizeof(Sums); }
 
     // Add some samples of a tree to the bins of the features from `first` up to `stop`.
     void add(
@@ -52,7 +53,7 @@ class CellSums {
 
   private:
     BinLayout layout_;
-    Buffer<SampleSums> sums_;
+    Buffer<Sums> sums_;
     Buffer<uint64_t> is_occupied_;
 };
 
