@@ -441,7 +441,7 @@ class BoostingSolver(EnsembleSolver):
         first_child = grower.reserve(_kernels.CHILDREN_PER_BUILT_NODE * n_built)
         if not isinstance(histograms, SparseHistograms):
             self._pool[first_slot : first_slot + n_built] = histograms
-        elif histograms.is_malformed or not histograms.fits_bins(self._n_bins):
+        elif histograms.is_malformed or not histograms.fits(n_built, self._n_bins):
             raise FitError(WRONG_HISTOGRAMS)
         _kernels.find_best_splits(
             built,

@@ -69,7 +69,7 @@ class GrowTrees(Query[Any]):
     start: StartTrees
     growth: Growth
     pool: HistogramPool
-    room_for_cells: SparseHistograms | None  # of a request, if the data is sparse
+    room_for_cells: SparseHistograms | None  # of a request, if the histograms are sparse
     settings: SplitSettings
     scales: NDArray[Any]  # the `GradientScale` of each tree
     seed: int  # for the rounding of the gradients

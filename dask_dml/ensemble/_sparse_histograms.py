@@ -1,4 +1,4 @@
-"""Histograms that list only their occupied cells: those of forests, and of sparse data."""
+"""Histograms that list only their occupied cells: those of forests, and most of sparse data."""
 
 from __future__ import annotations
 
@@ -47,8 +47,10 @@ class SparseHistograms(Payload):
         spans_cells = starts[0] == 0 and starts[-1] == len(self.cells)
         return not spans_cells or bool(np.count_nonzero(starts[1:] < starts[:-1]))
 
-    def fits_bins(self, n_bins: int) -> bool:
-        """Whether the keys of each node's cells ascend, and are all below ``n_bins``."""
+    def fits(self, n_nodes: int, n_bins: int) -> bool:
+        """Whether there are so many nodes, whose keys ascend and are all below ``n_bins``."""
+        if len(self.starts) != n_nodes + 1:
+            return False
         keys = self.cells[:, 0] >> self.count_bits
         descents = np.flatnonzero(keys[1:] <= keys[:-1]) + 1
         is_in_range = keys.min(initial=0) >= 0 and keys.max(initial=0) < n_bins

@@ -18,8 +18,7 @@ using Task = std::function<void(Index number, Index seat)>;
 void run_in_team(Index n_tasks, Index n_threads, const Task& task);
 
 // Return how many of `n_threads` may work if each needs so much memory of its own.
-inline Index limit_threads(Index n_threads, Index thread_bytes) {
-    constexpr Index max_bytes = Index{1} << 27;
+inline Index limit_threads(Index n_threads, Index thread_bytes, Index max_bytes = 1 << 27) {
     return std::min(n_threads, 1 + max_bytes / (thread_bytes + 1));
 }
 

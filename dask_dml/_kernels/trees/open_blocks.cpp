@@ -15,6 +15,8 @@ constexpr Index MIN_UPDATES_PER_BIN = 8;
 constexpr double MAX_SPARE_BYTES = 1 << 26;
 // For sparse data, a further part needs another visit to each sample.
 constexpr Index MIN_SPARSE_UPDATES = 1 << 16;
+// Each thread has sums for a whole vocabulary, and all of them take about this much at most.
+constexpr Index MAX_CELL_SUMS_BYTES = 1 << 25;
 
 // A block whose gradients are still floats; see `quantize_gradients`.
 struct UnroundedBlock {
@@ -259,10 +261,11 @@ void OpenBlocks::build_histograms(
     level.check(nodes.shape(0));
     require(level.cells.shape(0) >= nodes.shape(0) * n_bins, "cells is too short for these nodes");
 
+    const Index n_threads =
+        limit_threads(n_threads_, CellSums::count_bytes(layout_), MAX_CELL_SUMS_BYTES);
     // A part takes all samples and its share of the features, so no cells have to be merged.
-    const std::vector<Part> parts = divide_nodes(nodes, MIN_SPARSE_UPDATES, n_threads_);
+    const std::vector<Part> parts = divide_nodes(nodes, MIN_SPARSE_UPDATES, n_threads);
     std::vector<View<int64_t, 2>> filled(parts.size());
-    const Index n_threads = limit_threads(n_threads_, CellSums::count_bytes(layout_));
     run_in_team(parts.size(), n_threads, [&](Index k, Index seat) {
         const auto [position, start, stop, size] = parts[k];
         const Index first_feature = find_feature(start, size);
