@@ -22,4 +22,5 @@ def test_polling_resumes_after_a_failed_request(tmp_path):
         page.add_init_script(FETCH)
         page.goto((tmp_path / "page.html").as_uri())
         page.wait_for_function("window.requests > 2")
-        assert page.evaluate("document.getElementById('main').style.opacity") == "1"
+        assert page.evaluate("getComputedStyle(document.getElementById('main')).opacity") == "1"
+        assert page.get_by_role("alert").count() == 0
