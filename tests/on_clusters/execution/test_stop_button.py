@@ -82,7 +82,8 @@ def run(kernel, code):
 
 def press_stop(manager, kernel, call, delay_s):
     """Repeat a call until Stop is pressed, and return the error that ends the cell."""
-    kernel.execute(f"dml.profile(table[:5])\nprint('begun', flush=True)\nwhile True: {call}")
+    code = f"dml.profile(table[:5])\nprint('begun', flush=True)\nwhile True: {call}"
+    kernel.execute(code, stop_on_error=False)  # Otherwise, the kernel may skip the next cell.
     while "begun" not in kernel.get_iopub_msg(timeout=120)["content"].get("text", ""):
         pass
     time.sleep(delay_s)
