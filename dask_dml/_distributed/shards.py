@@ -9,7 +9,7 @@ from typing import NamedTuple
 from distributed import get_worker
 
 from dask_dml._distributed.threads import count_free_threads, map_on_threads, stop_if_abandoned
-from dask_dml._engine.held_chunks import BlockRequest, find_open_states, get_store, stream_blocks
+from dask_dml._engine.held_chunks import BlockRequest, collect_open_states, get_store, stream_blocks
 from dask_dml._engine.query import A, Query, ShardResult, StaleBlockError
 from dask_dml._engine.sums import TreeSum
 
@@ -52,7 +52,7 @@ def evaluate_on_threads(query: Query[A], inputs: ShardInputs) -> ShardResult[A]:
 def _evaluate_open_states(query: Query[A], inputs: ShardInputs) -> ShardResult[A] | None:
     """Evaluate all blocks in one call, whose kernel uses the free threads, if they are open."""
     requests = {number: request for part in inputs.by_thread for number, request in part.items()}
-    opened = find_open_states(requests, count_free_threads())
+    opened = collect_open_states(requests, count_free_threads())
     if opened is None:
         return None
     stop_if_abandoned()

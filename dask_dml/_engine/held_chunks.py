@@ -298,7 +298,7 @@ class OpenStates(NamedTuple):
     n_threads: int  # how many the query may use
 
 
-def find_open_states(requests: Mapping[int, BlockRequest], n_threads: int) -> OpenStates | None:
+def collect_open_states(requests: Mapping[int, BlockRequest], n_threads: int) -> OpenStates | None:
     """Return the states of some blocks, unless one is missing, or the memory has been short."""
     numbers = tuple(sorted(requests))
     states = [requests[number].peek_state(number) for number in numbers]

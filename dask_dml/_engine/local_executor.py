@@ -18,7 +18,7 @@ from dask_dml._engine.held_chunks import (
     BlockRequest,
     ChunkSpec,
     HeldChunk,
-    find_open_states,
+    collect_open_states,
     stream_blocks,
 )
 from dask_dml._engine.query import Block, Query, Step, list_needed_blocks
@@ -99,7 +99,7 @@ class LocalExecutor(Executor):
         watch = Stopwatch()
         opened = None
         if query.takes_open_states:
-            opened = find_open_states(dict(enumerate(self._requests)), self._max_threads)
+            opened = collect_open_states(dict(enumerate(self._requests)), self._max_threads)
         shards = self._cut_shards(query) if opened is None else [opened.numbers]
         total: TreeSum[A] = TreeSum(self._n_blocks)
         # A lone block cannot wait for another, and its rounds may be too short to bear measuring.

@@ -6,10 +6,10 @@ from collections.abc import Callable, Iterable
 from contextvars import ContextVar
 from dataclasses import fields, is_dataclass
 from functools import cache, lru_cache, reduce
-from itertools import accumulate
 from threading import Lock
 from typing import Any, Generic, NamedTuple, Protocol, Self, TypeVar
 
+from dask_dml._utils.batches import chunk_edges
 from dask_dml.errors import IncompatibleError
 
 T = TypeVar("T")
@@ -237,7 +237,7 @@ def cover_blocks(n_blocks: int, numbers: tuple[int, ...]) -> tuple[CoveredRun, .
     counts = TreeSum[int](n_blocks)
     counts.update(((0, number), 1) for number in numbers)
     nodes, lengths = zip(*counts.nodes, strict=True)
-    edges = list(accumulate(lengths, initial=0))
+    edges = chunk_edges(lengths)
     return tuple(map(CoveredRun, nodes, edges, edges[1:]))
 
 

@@ -305,7 +305,7 @@ class BoostingSolver(EnsembleSolver):
             added = iterations.trees.to_trees(outputs)
             self._trees_ahead = self._append_trees(state, added)
         if position + 1 < result.n_iterations:
-            trees = self._trees_ahead.head(len(state.trees) + n_trees)
+            trees = self._trees_ahead.take(0, len(state.trees) + n_trees)
             losses = compute_means(iterations.losses[position], iterations.weights[position])
             return self._record_iteration(state, trees, losses)
 

@@ -119,29 +119,23 @@ class Trees:
         first_node, first_word = self._locate(first)
         stop_node, stop_word = self._locate(stop)
         nodes = slice(first_node, stop_node)
-        return type(self)(
-            roots=self.roots[first:stop] - np.array([first_node, 0], np.int64),
+        taken = type(self)(
+            roots=self.roots[first:stop],
             columns=self.columns[nodes],
-            children=self.children[nodes] - first_node,
-            rules=self.rules[nodes] - first_word,
+            children=self.children[nodes],
+            rules=self.rules[nodes],
             words=self.words[first_word:stop_word],
             values=self.values[nodes],
             gains=self.gains[nodes],
             weights=self.weights[nodes],
         )
-
-    def head(self, n_trees: int) -> Self:
-        """Return the first trees, without copying them."""
-        n_nodes, n_words = self._locate(n_trees)
-        return type(self)(
-            roots=self.roots[:n_trees],
-            columns=self.columns[:n_nodes],
-            children=self.children[:n_nodes],
-            rules=self.rules[:n_nodes],
-            words=self.words[:n_words],
-            values=self.values[:n_nodes],
-            gains=self.gains[:n_nodes],
-            weights=self.weights[:n_nodes],
+        if first == 0:  # No index changes, so nothing is copied.
+            return taken
+        return replace(
+            taken,
+            roots=taken.roots - np.array([first_node, 0], np.int64),
+            children=taken.children - first_node,
+            rules=taken.rules - first_word,
         )
 
     def _locate(self, tree: int) -> tuple[int, int]:

@@ -2,24 +2,10 @@
 
 #include <utility>
 
+#include "core/bisect.h"
 #include "trees/bits.h"
 
 namespace dml {
-namespace {
-
-// Return how many of a row's ascending bins are below `bin`.
-ALWAYS_INLINE Index count_below(View<const uint32_t> bins, Index bin) {
-    Index start = 0;
-    for (Index stop = bins.size(); start < stop;) {
-        const Index middle = (start + stop) / 2;
-        const bool is_below = bins[middle] < bin;
-        start = is_below ? middle + 1 : start;
-        stop = is_below ? stop : middle;
-    }
-    return start;
-}
-
-}  // namespace
 
 CellSums::CellSums(const BinLayout& layout)
     : layout_(layout),
@@ -48,7 +34,8 @@ void CellSums::add(
             total += added;
             if (block.sparse) {
                 const View<const uint32_t> bins = block.sparse->row(i);
-                Index k = first == 0 ? 0 : count_below(bins, first_bin);
+                const auto is_earlier = [=](Index k) { return bins[k] < first_bin; };
+                Index k = first == 0 ? 0 : bisect(bins.size(), is_earlier);
                 for (; k < bins.size() && bins[k] < stop_bin; k++) {
                     add_to_bin(bins[k], added);
                 }

@@ -2,6 +2,7 @@
 
 #include <algorithm>
 
+#include "core/bisect.h"
 #include "core/team.h"
 
 namespace dml {
@@ -230,7 +231,7 @@ template void OpenBlocks::
     build_histograms(View<const GradientScale>, View<const int64_t, 2>, View<int64_t, 3>);
 
 // Return the first feature before which the blocks store this fraction of their values.
-Index OpenBlocks::find_feature(Index numerator, Index denominator) const {
+Index OpenBlocks::locate_feature(Index numerator, Index denominator) const {
     const auto count_before = [&](Index feature) {
         double n_values = 0.0;
         for (const Block& block : blocks_) {
@@ -239,18 +240,9 @@ Index OpenBlocks::find_feature(Index numerator, Index denominator) const {
         }
         return n_values;
     };
-    Index stop = layout_.n_features();
-    const double n_wanted = count_before(stop) * numerator / std::max(denominator, Index{1});
-    Index start = 0;
-    while (start < stop) {
-        const Index middle = (start + stop) / 2;
-        if (count_before(middle) < n_wanted) {
-            start = middle + 1;
-        } else {
-            stop = middle;
-        }
-    }
-    return start;
+    const Index n_features = layout_.n_features();
+    const double n_wanted = count_before(n_features) * numerator / std::max(denominator, Index{1});
+    return bisect(n_features, [&](Index feature) { return count_before(feature) < n_wanted; });
 }
 
 void OpenBlocks::build_histograms(
@@ -268,8 +260,8 @@ void OpenBlocks::build_histograms(
     std::vector<View<int64_t, 2>> filled(parts.size());
     run_in_team(parts.size(), n_threads, [&](Index k, Index seat) {
         const auto [position, start, stop, size] = parts[k];
-        const Index first_feature = find_feature(start, size);
-        const Index stop_feature = stop == size ? layout_.n_features() : find_feature(stop, size);
+        const Index first_feature = locate_feature(start, size);
+        const Index stop_feature = stop == size ? layout_.n_features() : locate_feature(stop, size);
         const Index tree = nodes(position, REQUEST_TREE);
         const auto samples = select_rows(nodes(position, REQUEST_NODE), {position, 0, size, size});
         auto& sums = workspaces_[seat].cell_sums;

@@ -65,7 +65,7 @@ class OpenBlocks {
     std::vector<Part> divide_nodes(
         View<const int64_t, 2> nodes, double min_updates, double max_parts
     ) const;
-    Index find_feature(Index numerator, Index denominator) const;
+    Index locate_feature(Index numerator, Index denominator) const;
     std::vector<BlockRows> select_rows(Index node_id, Part part) const;
 
     std::vector<Block> blocks_;

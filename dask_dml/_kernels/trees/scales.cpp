@@ -90,7 +90,7 @@ GradientScale keep_apart(Sizes gradients, Sizes hessians) {
 // Return the typical one of the positive sizes, or 0 if there are none.
 //
 // It is rounded down to a power of two, which loses nothing, since scales are powers of two too.
-double find_typical(View<const int64_t> counts) {
+double compute_typical(View<const int64_t> counts) {
     double n_positive = 0.0;
     for (Index exponent = 1; exponent < N_EXPONENTS; exponent++) {
         n_positive += counts[exponent];
@@ -133,8 +133,8 @@ void choose_scales(
         return Sizes{stats(MAX_HESSIAN, tree), stats(TOTAL_HESSIAN, tree)};
     };
 
-    const double typical_gradient = find_typical(magnitudes[0]);
-    const double typical_hessian = find_typical(magnitudes[1]);
+    const double typical_gradient = compute_typical(magnitudes[0]);
+    const double typical_hessian = compute_typical(magnitudes[1]);
     bool can_pack = true;
     for (Index tree = 0; tree < scales.size(); tree++) {
         const Sizes hessians = get_hessians(tree);

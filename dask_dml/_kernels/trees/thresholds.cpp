@@ -5,6 +5,7 @@
 #include <limits>
 
 #include "core/binding.h"
+#include "core/bisect.h"
 #include "core/buffer.h"
 #include "core/checks.h"
 
@@ -45,16 +46,7 @@ struct Distribution {
 
     // Return how many values are below `x`. That includes a leading NaN; see `_bin_ranges`.
     Index count_below(double x) const {
-        Index start = 0;
-        for (Index stop = size(); start < stop;) {
-            const Index middle = (start + stop) / 2;
-            if (values[middle] >= x) {
-                stop = middle;
-            } else {
-                start = middle + 1;
-            }
-        }
-        return start;
+        return bisect(size(), [&](Index k) { return !(values[k] >= x); });
     }
 
     Index count_zeros() const {

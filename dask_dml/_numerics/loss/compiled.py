@@ -69,16 +69,13 @@ def compiled_loss(loss: Loss) -> CompiledLoss | None:
     return CompiledLoss(kind, parameters, loss.is_coupled, loss.has_width)
 
 
-def make_loss_evaluator(
-    loss: Loss, allocate: Callable[..., Array] = np.empty
-) -> Callable[[Array, NDArray[np.generic], int], LossTerms]:
+def make_loss_evaluator(loss: Loss) -> Callable[[Array, NDArray[np.generic], int], LossTerms]:
     """Return a function equivalent to `Loss.evaluate`, using the compiled loss if there is one.
 
     The function reuses its output buffers, so each call may overwrite the previous result.
-    ``allocate(shape, dtype)`` is called to create these buffers.
     """
     kernel = compiled_loss(loss)
-    return loss.evaluate if kernel is None else _LossEvaluator(kernel, allocate)
+    return loss.evaluate if kernel is None else _LossEvaluator(kernel)
 
 
 class _LossEvaluator:
@@ -88,9 +85,8 @@ class _LossEvaluator:
     for each call would take as long as computing the loss.
     """
 
-    def __init__(self, loss: CompiledLoss, allocate: Callable[..., Array]) -> None:
+    def __init__(self, loss: CompiledLoss) -> None:
         self._loss = loss
-        self._allocate = allocate
         self._row_buffers = np.empty((2, 0))
         self._output_buffers = np.empty((3, 0))
 
@@ -100,8 +96,8 @@ class _LossEvaluator:
         n_rows, n_outputs = raw_prediction.shape
         n_values = n_rows * n_outputs
         if self._output_buffers.shape[1] < n_values or self._row_buffers.shape[1] < n_rows:
-            self._row_buffers = self._allocate((2, n_rows), np.float64)
-            self._output_buffers = self._allocate((3, n_values), np.float64)
+            self._row_buffers = np.empty((2, n_rows))
+            self._output_buffers = np.empty((3, n_values))
         losses, float_target = self._row_buffers[:, :n_rows]
         by_output, gradients, hessians = (
             buffer[:n_values].reshape(n_outputs, n_rows) for buffer in self._output_buffers
