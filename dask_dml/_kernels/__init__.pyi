@@ -13,13 +13,14 @@ from dask_dml._numerics.matrix.sampling import Subsample
 from dask_dml._solvers.linear_sums.dense_sums import GramPlan, LinearModel, Targets
 from dask_dml._utils.typing import Array
 from dask_dml.cluster._nearest_centers import AssignmentArrays, PreparedCenters
-from dask_dml.ensemble._bagging import CellFormat, ImpuritySettings
+from dask_dml.ensemble._bagging import CellFormat, ForestRules, GrowForest
 from dask_dml.ensemble._binning import BinLayout, Binner
 from dask_dml.ensemble._block_state import BlockArrays, Partition
 from dask_dml.ensemble._boosting_queries import BuildHistograms
 from dask_dml.ensemble._gradients import (
     BlockTargets,
     BoostedBlock,
+    BoostingSums,
     Derivatives,
     GradientStore,
     SplitSettings,
@@ -244,6 +245,11 @@ def keep_best(
     best: NDArray[np.int64],
 ) -> None: ...
 
+# trees/sampling.cpp
+
+def rank_rows(rows: NDArray[np.uint64], offset: int) -> None: ...
+def mark_sampled(subsample: Subsample, first: int, is_sampled: NDArray[np.bool_]) -> None: ...
+
 # trees/gradients.cpp
 
 TRAINING: int
@@ -259,6 +265,7 @@ def summarize_gradients(store: GradientStore) -> None: ...
 def quantize_gradients(
     contributions: NDArray[np.int32], first: int, seed: int, scales: NDArray[Any]
 ) -> None: ...
+def add_boosting_sums(total: BoostingSums, added: BoostingSums) -> None: ...
 def count_exponents(bits: NDArray[np.int32], counts: NDArray[np.int64]) -> None: ...
 
 # trees/partition.cpp
@@ -348,6 +355,7 @@ def find_best_splits(
 def split_best_nodes(growth: Growth) -> None: ...
 def bound_children(growth: Growth, parents: NDArray[np.int64]) -> None: ...
 def flatten_trees(growth: Growth, shrinkage: float, flat: FlatTrees) -> None: ...
+def find_min_gain(gains: Array) -> float: ...
 def plant_roots(growth: Growth, paths: NDArray[np.uint64], max_value: float) -> None: ...
 
 # trees/boosting.cpp
@@ -362,9 +370,15 @@ def draw_bootstrap(rates: Array, first: int, seed: int, draws: NDArray[np.int32]
 
 # trees/sparse_histograms.cpp
 
-NODE_INDEX: int
-NODE_FEATURES: int
+N_REQUEST_COLUMNS: int
 
+def reserve_cells(
+    blocks: Sequence[BlockArrays],
+    layout: BinLayout,
+    cell_format: CellFormat,
+    nodes: NDArray[np.int64],
+    starts: NDArray[np.int64],
+) -> None: ...
 def build_sparse_histograms(
     blocks: Sequence[BlockArrays],
     weights_and_targets: Sequence[NDArray[np.int64]],
@@ -383,19 +397,18 @@ def add_sparse_histograms(
     starts: NDArray[np.int64],
 ) -> None: ...
 
-# trees/impurity.cpp
+# trees/bagging.cpp
 
-def find_purest_splits(
-    histograms: SparseHistograms,
-    examined: NDArray[np.int64],
-    first_child: int,
-    table: NodeTable,
-    features: TreeParameters,
-    feature_of_bin: NDArray[np.int32],
-    cell_format: CellFormat,
-    settings: ImpuritySettings,
-    n_threads: int,
+def request_nodes(growth: Growth, rules: ForestRules, request: NDArray[np.int64]) -> int: ...
+def split_purest_nodes(
+    growth: Growth, rules: ForestRules, histograms: SparseHistograms, n_threads: int
 ) -> bool: ...
+def grow_forest(
+    query: GrowForest,
+    blocks: Sequence[BlockArrays],
+    weights_and_targets: Sequence[NDArray[np.int64]],
+    n_threads: int,
+) -> None: ...
 
 # trees/thresholds.cpp
 

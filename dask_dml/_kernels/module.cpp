@@ -31,6 +31,7 @@ void bind_factors(Module& module);
 void bind_ranking(Module& module);
 
 // trees/, for growing them
+void bind_sampling(Module& module);
 void bind_gradients(Module& module);
 void bind_partition(Module& module);
 void bind_scales(Module& module);
@@ -42,7 +43,7 @@ void bind_boosting(Module& module);
 // trees/, for forests and predictions
 void bind_bootstrap(Module& module);
 void bind_sparse_histograms(Module& module);
-void bind_impurity(Module& module);
+void bind_bagging(Module& module);
 void bind_thresholds(Module& module);
 void bind_bins(Module& module);
 void bind_predictions(Module& module);
@@ -114,6 +115,7 @@ void fill_module(Module& module) {
     bind_ranking(module);
 
     // trees/, for growing them
+    bind_sampling(module);
     bind_gradients(module);
     bind_partition(module);
     bind_scales(module);
@@ -125,7 +127,7 @@ void fill_module(Module& module) {
     // trees/, for forests and predictions
     bind_bootstrap(module);
     bind_sparse_histograms(module);
-    bind_impurity(module);
+    bind_bagging(module);
     bind_thresholds(module);
     bind_bins(module);
     bind_predictions(module);

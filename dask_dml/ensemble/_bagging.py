@@ -14,6 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dask_dml import _kernels
+from dask_dml._engine.held_chunks import OpenStates
 from dask_dml._engine.query import Block, Query
 from dask_dml._engine.solver import check_convergence
 from dask_dml._engine.sums import SumRecord
@@ -23,23 +24,28 @@ from dask_dml._utils.resources import n_cores
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble import _solver
 from dask_dml.ensemble._block_state import (
+    NOT_GROWING,
     HistogramQuery,
     InitBlockState,
     StartTrees,
     TreeBlockState,
     partition_blocks,
 )
-from dask_dml.ensemble._grower import GrownTrees, TreeGrower, TreeParameters, with_siblings
+from dask_dml.ensemble._grower import GrownTrees, TreeGrower, TreeParameters
+from dask_dml.ensemble._local_growth import LocalGrowth
 from dask_dml.ensemble._predictor import Trees
 from dask_dml.ensemble._solver import EnsembleSolver, EnsembleState, TrainingSetup
 from dask_dml.ensemble._sparse_histograms import CELL_BYTES, WRONG_HISTOGRAMS, SparseHistograms
 from dask_dml.errors import FitError
 from dask_dml.metrics._r2 import SquaredErrors
 
-# The trees that grow at the same time may take this much memory in the driver, and as much again on
-# the blocks. A tree takes `_TREE_ROW_BYTES` for each sample.
+# The trees that grow at the same time may take this much memory on the blocks, where a tree takes
+# `_TREE_ROW_BYTES` for each sample.
 _GROWING_BYTES = 2**26
 _TREE_ROW_BYTES = 8
+# Their nodes may take this much in the driver. The next batch then reuses that memory, which is
+# faster than touching new pages.
+_TABLE_BYTES = 2**24
 _NODE_BYTES = 160
 # More trees in a batch save requests, but their histograms should not be much larger than this.
 _BATCH_CELLS = 2**20
@@ -70,6 +76,16 @@ class ImpuritySettings(NamedTuple):
     target_unit: float
     origin: float
     has_rounded_weights: bool
+
+
+class ForestRules(NamedTuple):
+    """What the kernels need in order to request nodes, and to split them."""
+
+    settings: ImpuritySettings
+    cell_format: CellFormat
+    feature_of_bin: NDArray[np.int32]
+    n_features: int  # that a node draws at first
+    max_request_cells: int
 
 
 class ForestObjective(NamedTuple):
@@ -246,13 +262,8 @@ class BuildSparseHistograms(HistogramQuery[SparseHistograms]):
         pool = states[0].buffer_pool
         assert isinstance(objective, ForestObjective)
 
-        n_samples = self._count_node_samples(states)
-        cells_per_feature = layout.max_bins << objective.cell_format.class_bits
-        max_cells = _bound_cells(
-            n_samples, self.nodes[:, _kernels.NODE_FEATURES], cells_per_feature
-        )
-        # The kernel may write one empty cell past the last occupied one.
-        starts = np.append(0, np.cumsum(max_cells + 1))
+        starts = np.empty(len(self.nodes) + 1, np.int64)
+        _kernels.reserve_cells(blocks, layout, objective.cell_format, self.nodes, starts)
         cell_width = 2 if objective.settings.n_classes else 3  # Only regression sums the targets.
         cells = pool.empty((int(starts[-1]), cell_width), np.int64)
         _kernels.build_sparse_histograms(
@@ -267,17 +278,23 @@ class BuildSparseHistograms(HistogramQuery[SparseHistograms]):
         )
         return SparseHistograms(cells[: starts[-1]], starts, objective.cell_format.count_bits)
 
-    def _count_node_samples(self, states: Sequence[Any]) -> NDArray[Any]:
-        """Return how many in-bag samples each requested node has in these blocks together."""
-        # A span is a (start, stop) pair, so the length of a sum of spans is their total length.
-        node_ids = self.nodes[:, _kernels.NODE_INDEX]
-        summed_spans = sum(state.spans[node_ids, _kernels.IN_BAG] for state in states)
-        return np.asarray(np.diff(summed_spans)[:, 0])
 
+@dataclass(frozen=True)
+class GrowForest(LocalGrowth):
+    """Grows a batch of trees. The total is True, unless the blocks are not open."""
 
-def _bound_cells(n_samples: NDArray[Any], n_features: NDArray[Any], cells_per_feature: int) -> Any:
-    """Return the most cells that each node can have, given the most that one feature can have."""
-    return np.minimum(n_samples, cells_per_feature) * n_features
+    rules: ForestRules
+
+    def _grow(self, opened: OpenStates) -> bool:
+        states = opened.states
+        blocks = [state.locate(len(self.growth.table.nodes)) for state in states]
+        weights_and_targets = [state.weights_and_targets for state in states]
+        for state in states:  # If the kernel fails half way, the trees have to be started again.
+            state.n_splits = NOT_GROWING
+        _kernels.grow_forest(self, blocks, weights_and_targets, opened.n_threads)
+        for state in states:
+            state.n_splits = self.growth.n_splits
+        return True
 
 
 class ForestSolver(EnsembleSolver):
@@ -301,16 +318,19 @@ class ForestSolver(EnsembleSolver):
     ) -> None:
         super().__init__(setup, parameters, init_step, max_iter)
         self._objective = objective
-        self._n_features = n_features
         self._prior = prior
-        layout = parameters.layout
-        sizes = np.diff(layout.offsets)
-        self._feature_of_bin = np.repeat(np.arange(len(sizes), dtype=np.int32), sizes)
-        self._cells_per_feature = layout.max_bins << objective.cell_format.class_bits
+        sizes = np.diff(parameters.layout.offsets)
+        self._rules = ForestRules(
+            settings=objective.settings,
+            cell_format=objective.cell_format,
+            feature_of_bin=np.repeat(np.arange(len(sizes), dtype=np.int32), sizes),
+            n_features=n_features,
+            max_request_cells=_solver.MAX_HISTOGRAM_BYTES // CELL_BYTES,
+        )
         self._batch_size = self._choose_batch_size(setup.summary.n_rows)
 
     def _choose_batch_size(self, n_rows: int) -> int:
-        """Return how many trees can grow at once within `_GROWING_BYTES` and `_BATCH_CELLS`."""
+        """Return how many trees can grow at once within the limits on memory and on histograms."""
         parameters = self._parameters
         n_leaves = parameters.max_leaves
         # Each leaf takes about four rows of the node table: itself, one inner node, and the two
@@ -318,9 +338,13 @@ class ForestSolver(EnsembleSolver):
         n_nodes = min(4 * n_leaves, n_rows)
         n_values_and_words = len(self._prior) + parameters.layout.max_words
         node_bytes = _NODE_BYTES + 8 * n_values_and_words
-        tree_bytes = max(_TREE_ROW_BYTES * n_rows, n_nodes * node_bytes)
-        tree_cells = self._n_features * min(n_rows, n_leaves * self._cells_per_feature)
-        n_trees = min(_GROWING_BYTES / tree_bytes, _BATCH_CELLS / tree_cells)
+        cells_per_feature = parameters.layout.max_bins << self._rules.cell_format.class_bits
+        tree_cells = self._rules.n_features * min(n_rows, n_leaves * cells_per_feature)
+        n_trees = min(
+            _GROWING_BYTES / (_TREE_ROW_BYTES * n_rows),
+            _TABLE_BYTES / (n_nodes * node_bytes),
+            _BATCH_CELLS / tree_cells,
+        )
         return max(int(n_trees), 1)
 
     def start(self) -> EnsembleState:
@@ -334,38 +358,26 @@ class ForestSolver(EnsembleSolver):
         n_trees = min(self._batch_size, self._max_iter - len(state.trees))
         return self._objective._replace(n_trees=n_trees)
 
-    def _ask_to_grow(self, start: StartTrees, grower: TreeGrower) -> BuildSparseHistograms:
-        """Ask for as many of the pending nodes as fit in one request, and for at least one."""
-        nodes = grower.table.nodes
-        pending = grower.pending
-        # A node that is examined again has asked for more than the usual number of features.
-        n_features = np.maximum(nodes["n_features"][pending], self._n_features)
-        nodes["n_features"][pending] = n_features
-        n_cells = _bound_cells(nodes["n_samples"][pending], n_features, self._cells_per_feature)
-        n_within_limit = np.searchsorted(CELL_BYTES * n_cells.cumsum(), _solver.MAX_HISTOGRAM_BYTES)
-        n_requested = max(int(n_within_limit), 1)
-        # Stacking uint64 with int64 would give floats, which cannot hold the hashes.
-        paths = nodes["path"][pending].view(np.int64)
-        request = np.column_stack([pending, nodes["tree"][pending], paths, n_features])
+    def _ask_to_grow(self, start: StartTrees, grower: TreeGrower) -> Query[Any]:
+        """Ask for whole trees, or for as many of the pending nodes as fit in one request."""
+        growth = grower.lend(2 * len(grower.pending))
+        if self._grows_locally:
+            return GrowForest(start, growth, np.zeros(1, np.int64), self._rules)
+        request = np.empty((len(grower.pending), _kernels.N_REQUEST_COLUMNS), np.int64)
+        n_requested = _kernels.request_nodes(growth, self._rules, request)
         return BuildSparseHistograms(start, grower.splits, grower.n_known, request[:n_requested])
 
     def tell(self, state: EnsembleState, query: Query[Any], result: Any) -> EnsembleState:
-        """Start a batch given `OutOfBagSums`, or split its nodes given `SparseHistograms`."""
+        """Start a batch given `OutOfBagSums`, or go on after `SparseHistograms` or `GrowForest`."""
         if isinstance(result, OutOfBagSums):
             return self._start_trees(state, result)
         grower = self._grower
         assert grower is not None
-        if result.is_malformed:
-            raise FitError(WRONG_HISTOGRAMS)
-        examined = grower.pending[: len(result.starts) - 1]
-        self._find_best_splits(grower, examined, result)
-        smaller_children = grower.split(len(examined))
-        children = with_siblings(smaller_children)
-        # Examine the new children next. An examined node keeps `can_split`, and is examined again,
-        # only if its drawn features were all constant.
-        candidates = np.concatenate([examined, children])
-        to_examine = candidates[grower.table.nodes["can_split"][candidates]]
-        grower.pending = np.concatenate([grower.pending, to_examine])
+        if isinstance(query, GrowForest):
+            self._grows_locally = result is not None
+            grower.take_back(query.growth)
+        else:
+            self._split_nodes(grower, result)
         if len(grower.pending):
             return state if state.is_between else replace(state, is_between=True)
         trees, grown = grower.finish(outputs=np.zeros(grower.n_trees, np.int64))
@@ -395,21 +407,11 @@ class ForestSolver(EnsembleSolver):
             is_between=n_iter == state.n_iter,  # Without new trees, there is no round to report.
         )
 
-    def _find_best_splits(
-        self, grower: TreeGrower, examined: NDArray[np.int64], histograms: SparseHistograms
-    ) -> None:
-        """Write the best split of each ``examined`` node, and its children, to the node table."""
-        first_child = grower.reserve(2 * len(examined))
-        has_valid_bins = _kernels.find_purest_splits(
-            histograms,
-            examined=examined,
-            first_child=first_child,
-            table=grower.table,
-            features=self._parameters,
-            feature_of_bin=self._feature_of_bin,
-            cell_format=self._objective.cell_format,
-            settings=self._objective.settings,
-            n_threads=n_cores(),
-        )
-        if not has_valid_bins:
+    def _split_nodes(self, grower: TreeGrower, histograms: SparseHistograms) -> None:
+        """Examine the pending nodes whose histograms have arrived, and make the next splits."""
+        growth = grower.lend(2 * len(grower.pending))
+        if histograms.is_malformed or not _kernels.split_purest_nodes(
+            growth, self._rules, histograms, n_cores()
+        ):
             raise FitError(WRONG_HISTOGRAMS)
+        grower.take_back(growth)

@@ -13,7 +13,6 @@ from numpy.typing import NDArray
 
 from dask_dml import _kernels
 from dask_dml._engine.executor import Executor
-from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.query import Query
 from dask_dml._engine.solver import check_convergence
 from dask_dml._numerics.loss.compiled import compiled_loss
@@ -130,7 +129,6 @@ class BoostingSolver(EnsembleSolver):
         self._may_list_cells = (
             setup.summary.is_sparse and not setup.run.executor.source.columns.is_owned
         )
-        self._grows_locally = _can_grow_locally(setup.run.executor)
         self._n_call_iterations = 1  # for which the next `GrowTrees` gets room
         self._trees_ahead = Trees.none()  # with those that it has grown, but not reported yet
 
@@ -274,9 +272,8 @@ class BoostingSolver(EnsembleSolver):
             quantiles = self._quantile_search.values
             return state if quantiles is None else self._use_quantiles(state, grower, quantiles)
         if isinstance(query, GrowTrees):
-            if result is None:  # Memory is short, so the blocks have to take turns from now on.
-                self._grows_locally = False
-            elif result.n_iterations:
+            self._grows_locally = result is not None
+            if result is not None and result.n_iterations:
                 return self._report_next_iteration(state, query, result)
             grower.take_back(query.growth)
             self._n_pooled = query.pool.n_used.item()
@@ -319,7 +316,7 @@ class BoostingSolver(EnsembleSolver):
         """Splitting waits for all pending nodes, so that the size of a request affects no tree."""
         if self._n_examined == len(grower.pending):
             # Only the smaller child needs a histogram; its sibling's follows by subtraction.
-            grower.pending = grower.split(self._n_examined)
+            grower.split()
             self._n_examined = 0
 
     def _add_validation_set(self, query: StartTrees, sums: BoostingSums) -> BoostingSums:
@@ -477,8 +474,3 @@ class BoostingSolver(EnsembleSolver):
                 "features"
             )
         return np.empty(shape, self._dtype)
-
-
-def _can_grow_locally(executor: Executor) -> bool:
-    """Whether `GrowTrees` may be tried. An executor that wraps another must see every request."""
-    return isinstance(executor, LocalExecutor) and not executor.source.columns.is_owned

@@ -177,7 +177,12 @@ class BaseForest(TreeEstimator):
         # Prediction adds up the trees, as in boosting. Dividing the leaf values by the number of
         # trees turns that sum into an average.
         trees = training.state.trees
-        trees = replace(trees, values=trees.values / self.n_estimators)
+        # With many classes, the values take most of the memory. Out-of-bag predictions need them.
+        can_overwrite = trees.values.flags.writeable and not self.oob_score
+        values = np.divide(
+            trees.values, self.n_estimators, out=trees.values if can_overwrite else None
+        )
+        trees = replace(trees, values=values)
         self._ensemble = replace(self._ensemble, trees=trees)
         has_other_rows = is_warm_start and self._has_other_rows(training)
         if has_other_rows and self.oob_score:

@@ -101,14 +101,15 @@ class BoostingSums(Payload):
     scores: Any = None  # the result of `BlockScorer.summarize`
 
     def __add__(self, other: Self) -> Self:
-        stats = GradientStats(*self.gradient_stats).merge(GradientStats(*other.gradient_stats))
-        return type(self)(
-            loss=self.loss + other.loss,
-            weight=self.weight + other.weight,
-            gradient_stats=np.array(stats),
-            magnitudes=self.magnitudes + other.magnitudes,
-            scores=add_all(self.scores, other.scores),
-        )
+        total = self._copy(scores=add_all(self.scores, other.scores))
+        _kernels.add_boosting_sums(total, other._copy())
+        return total
+
+    def _copy(self, scores: object = None) -> Self:
+        """Return arrays that the kernels accept. Received ones may be read-only or unaligned."""
+        arrays = self.loss, self.weight, self.gradient_stats, self.magnitudes
+        loss, weight, gradient_stats, magnitudes = (array.copy() for array in arrays)
+        return type(self)(loss, weight, gradient_stats, magnitudes, scores)
 
     @property
     def means(self) -> Array:

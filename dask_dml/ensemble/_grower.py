@@ -249,9 +249,10 @@ class TreeGrower:
         self._n_splits = 0
         self._selections = np.zeros(self.n_trees, np.int64)
         self.n_known = 0  # how many of the `splits` the blocks received in earlier steps
-        growth = self._pack(pending=np.empty(0, np.int64))
+        self.pending = np.empty(0, np.int64)
+        growth = self._pack()
         _kernels.plant_roots(growth, paths, max_value)
-        self.pending = self._unpack(growth)
+        self.take_back(growth)
 
     @property
     def splits(self) -> Splits:
@@ -279,27 +280,26 @@ class TreeGrower:
     def lend(self, n: int) -> Growth:
         """Return the state for a kernel that grows the trees, with room for ``n`` or more nodes."""
         self._make_room(n)
-        return self._pack(self.pending)
+        return self._pack()
 
     def take_back(self, growth: Growth) -> None:
         """Go on from where a kernel has left the result of `lend`."""
-        self.pending = self._unpack(growth)
-
-    def split(self, n_examined: int) -> NDArray[np.int64]:
-        """Make the next splits, now that the first ``n_examined`` pending nodes are examined.
-
-        Returns the smaller child of each new split whose children should be examined. The solver
-        adds the nodes that it needs to ``pending``.
-        """
-        examined = self.pending[:n_examined]
-        self.pending = self.pending[n_examined:]
         self.n_known = self._n_splits
-        growth = self._pack(examined)
-        _kernels.split_best_nodes(growth)
-        return self._unpack(growth)
+        self._n_nodes, self._n_splits, n_pending = growth.lengths.tolist()
+        self.pending = growth.pending[:n_pending]
 
-    def _pack(self, pending: NDArray[np.int64]) -> Growth:
-        """Return the state for a kernel, with these pending nodes."""
+    def split(self) -> None:
+        """Make the next splits, now that the pending nodes are examined.
+
+        The smaller child of each new split becomes pending, if its children should be examined.
+        """
+        growth = self._pack()
+        _kernels.split_best_nodes(growth)
+        self.take_back(growth)
+
+    def _pack(self) -> Growth:
+        """Return the state for a kernel."""
+        pending = self.pending
         room_for_pending = np.empty(len(self.table.nodes), np.int64)
         room_for_pending[: len(pending)] = pending
         return Growth(
@@ -313,15 +313,10 @@ class TreeGrower:
             lengths=np.array([self._n_nodes, self._n_splits, len(pending)], np.int64),
         )
 
-    def _unpack(self, growth: Growth) -> NDArray[np.int64]:
-        """Take over what a kernel has added, and return the nodes that it has left pending."""
-        self._n_nodes, self._n_splits, n_pending = growth.lengths.tolist()
-        return growth.pending[:n_pending]
-
     def _flatten(self, shrinkage: float = 1.0) -> FlatTrees:
         """Return the trees as flat arrays in breadth-first order, without the displaced splits."""
         flat = FlatTrees.allocate(self.n_trees, self.n_trees + 2 * self._n_splits, self.table)
-        _kernels.flatten_trees(self._pack(self.pending), shrinkage, flat)
+        _kernels.flatten_trees(self._pack(), shrinkage, flat)
         return flat
 
     @property
@@ -348,7 +343,7 @@ class TreeGrower:
             left = nodes["children"][parent]
             children = slice(left, left + 2)
             values[parent] = np.average(values[children, 0], weights=nodes["n_samples"][children])
-        _kernels.bound_children(self._pack(self.pending), parents)
+        _kernels.bound_children(self._pack(), parents)
 
     def finish(
         self, outputs: NDArray[np.int64], shrinkage: float = 1.0
@@ -370,11 +365,6 @@ class TreeGrower:
             values=flat.values[: len(is_leaf)][is_leaf],
         )
         return flat.to_trees(outputs), grown
-
-
-def with_siblings(node_ids: NDArray[np.int64]) -> NDArray[np.int64]:
-    """Return each node followed by its sibling, whose index differs only in the lowest bit."""
-    return np.column_stack([node_ids, node_ids ^ 1]).ravel()
 
 
 def _enlarge(array: NDArray[Any], n_rows: int) -> NDArray[Any]:

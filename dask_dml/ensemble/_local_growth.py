@@ -1,7 +1,7 @@
-"""Grows boosted trees in one call of a kernel, if all blocks are open in this process.
+"""Grows trees in one call of a kernel, if all blocks are open in this process.
 
-A tree takes about a dozen requests for histograms. `GrowTrees` has the kernel make these itself,
-and go on with further iterations for a few milliseconds. That gives the same trees.
+A tree takes about a dozen requests for histograms. Here the kernel makes these itself, and for
+boosting goes on with further iterations for a few milliseconds. That gives the same trees.
 """
 
 from __future__ import annotations
@@ -21,11 +21,55 @@ from dask_dml._numerics.loss.compiled import CompiledLoss
 from dask_dml._numerics.matrix.sampling import Subsample
 from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml._utils.typing import Array
-from dask_dml.ensemble._block_state import StartTrees, lock_predictions
+from dask_dml.ensemble._block_state import StartTrees, TreeBlockState, lock_predictions
 from dask_dml.ensemble._gradients import BoostingBlockState, BoostingSums, SplitSettings
 from dask_dml.ensemble._grower import FlatTrees, Growth
 from dask_dml.ensemble._quantization import Integers, ScaleRule
 from dask_dml.ensemble._sparse_histograms import SparseHistograms
+
+
+@dataclass(frozen=True)
+class LocalGrowth(Query[Any]):
+    """Base class for queries that grow trees while there is time and room.
+
+    They update their own arrays in place. If the blocks are not open, they do nothing, and the
+    total is None.
+    """
+
+    start: StartTrees
+    growth: Growth
+    n_requests: NDArray[np.int64]  # receives how many requests it replaces, for each round
+
+    reads = frozenset[str]()
+    what = "trees grown"
+
+    @property
+    def takes_open_states(self) -> bool:
+        return True
+
+    def __call__(self, block: Block) -> None:
+        """Do nothing, since a single block cannot grow a tree."""
+
+    def _count_passes_by_round(self, total: object) -> list[float]:
+        n_rounds = max(total.n_iterations, 1) if isinstance(total, GrowthResult) else 1
+        return [float(n) for n in self.n_requests[:n_rounds].tolist()]
+
+    def evaluate_shard(
+        self, n_blocks: int, blocks: Iterable[Block], worker: str
+    ) -> ShardResult[Any]:
+        opened = get_open_states(blocks)
+        if opened is None:
+            return super().evaluate_shard(n_blocks, blocks, worker)
+        watch = Stopwatch()
+        with TreeBlockState.locked_together(opened.states):
+            is_ready = all(state.is_ready_for(self.start) for state in opened.states)
+            result = self._grow(opened) if is_ready else None
+        (root,) = cover_blocks(n_blocks, opened.numbers)
+        return ShardResult([(root.node, result)], watch.seconds, worker)
+
+    def _grow(self, opened: OpenStates) -> object:
+        """Call the kernel on the locked states, and return the total."""
+        raise NotImplementedError
 
 
 class HistogramPool(NamedTuple):
@@ -60,14 +104,9 @@ class GrowthResult(NamedTuple):
 
 
 @dataclass(frozen=True)
-class GrowTrees(Query[Any]):
-    """Grows the trees while there is time and room, and updates its own arrays in place.
+class GrowTrees(LocalGrowth):
+    """Grows boosted trees. The total is a `GrowthResult`, unless the blocks are not open."""
 
-    The total is a `GrowthResult`, or None if the blocks are not open, and nothing was done.
-    """
-
-    start: StartTrees
-    growth: Growth
     pool: HistogramPool
     room_for_cells: SparseHistograms | None  # of a request, if the histograms are sparse
     settings: SplitSettings
@@ -75,34 +114,6 @@ class GrowTrees(Query[Any]):
     seed: int  # for the rounding of the gradients
     max_request_nodes: int
     iterations: Iterations | None  # None if Python has to finish the trees
-    n_requests: NDArray[np.int64]  # receives how many requests it replaces, for each iteration
-
-    reads = frozenset[str]()
-    what = "trees grown"
-
-    @property
-    def takes_open_states(self) -> bool:
-        return True
-
-    def __call__(self, block: Block) -> None:
-        """Do nothing, since a single block cannot grow a tree."""
-
-    def _count_passes_by_round(self, total: GrowthResult | None) -> list[float]:
-        n_rounds = 1 if total is None else max(total.n_iterations, 1)
-        return [float(n) for n in self.n_requests[:n_rounds].tolist()]
-
-    def evaluate_shard(
-        self, n_blocks: int, blocks: Iterable[Block], worker: str
-    ) -> ShardResult[Any]:
-        opened = get_open_states(blocks)
-        if opened is None:
-            return super().evaluate_shard(n_blocks, blocks, worker)
-        watch = Stopwatch()
-        with BoostingBlockState.locked_together(opened.states):
-            is_ready = all(state.is_ready_for(self.start) for state in opened.states)
-            result = self._grow(opened) if is_ready else None
-        (root,) = cover_blocks(n_blocks, opened.numbers)
-        return ShardResult([(root.node, result)], watch.seconds, worker)
 
     def _grow(self, opened: OpenStates) -> GrowthResult:
         states: Sequence[BoostingBlockState] = opened.states

@@ -111,8 +111,7 @@ class Trees:
         if not len(self):
             return 0.0
         last_root = self.roots[-1, 0]
-        gains = self.gains[last_root:]
-        return min(gains[gains > 0.0].tolist(), default=0.0)
+        return _kernels.find_min_gain(self.gains[last_root:])
 
     def take(self, first: int, stop: int) -> Self:
         """Return the trees with indices from ``first`` up to, but not including, ``stop``."""

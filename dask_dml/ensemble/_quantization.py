@@ -12,7 +12,7 @@ gradients and hessians are instead converted to 64-bit integers and added separa
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple, Self
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -52,17 +52,6 @@ class GradientStats(NamedTuple):
     total_hessian: Any
     max_hessian_fraction: Any  # rounded up to 1, unless all hessians are integers
     signed_gradient: Any  # sum of the gradients with their signs
-
-    def merge(self, other: Self) -> GradientStats:
-        """Return the statistics of two sets of samples together."""
-        return GradientStats(
-            max_gradient=np.maximum(self.max_gradient, other.max_gradient),
-            max_hessian=np.maximum(self.max_hessian, other.max_hessian),
-            total_gradient=self.total_gradient + other.total_gradient,
-            total_hessian=self.total_hessian + other.total_hessian,
-            max_hessian_fraction=np.maximum(self.max_hessian_fraction, other.max_hessian_fraction),
-            signed_gradient=self.signed_gradient + other.signed_gradient,
-        )
 
 
 class ScaleRule(NamedTuple):

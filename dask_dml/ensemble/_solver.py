@@ -12,6 +12,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dask_dml._engine.data_summary import DataSummary
+from dask_dml._engine.executor import Executor
+from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.query import Query, Step
 from dask_dml._engine.solver import Solver, State
 from dask_dml._numerics.matrix.sampling import rank_rows
@@ -117,6 +119,8 @@ class EnsembleSolver(Solver[EnsembleState]):
         self._initial = setup.initial
         self._seed = setup.seed
         self._appender = _TreeAppender()
+        # Once memory has been short, the blocks take turns for the rest of the fit.
+        self._grows_locally = _can_grow_locally(setup.run.executor)
         self._grower: TreeGrower | None = None
         # The query that started the current batch, which a block repeats if it has lost its state.
         self._start: StartTrees | None = None
@@ -176,3 +180,8 @@ class EnsembleSolver(Solver[EnsembleState]):
 
     def _append_trees(self, state: EnsembleState, added: Trees) -> Trees:
         return self._appender.append(state.trees, added, self._max_iter * self._trees_per_iteration)
+
+
+def _can_grow_locally(executor: Executor) -> bool:
+    """Whether `LocalGrowth` may be tried. An executor that wraps another must see every request."""
+    return isinstance(executor, LocalExecutor) and not executor.source.columns.is_owned

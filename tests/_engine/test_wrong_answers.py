@@ -55,7 +55,7 @@ def test_a_malformed_answer_can_be_added_and_stops_the_fit(
         return result
 
     monkeypatch.setattr(kind, "evaluate_shard", miscalculate)
-    monkeypatch.setattr("dask_dml.ensemble._booster._can_grow_locally", lambda _: False)
+    monkeypatch.setattr("dask_dml.ensemble._solver._can_grow_locally", lambda _: False)
     X = np.random.default_rng(0).normal(size=(300, 3))
     blocks = da.from_array(X, chunks=(100, -1)).map_blocks(csr_array)
     with pytest.raises(FitError, match="a worker has miscalculated"):

@@ -20,7 +20,8 @@ SECTIONS = {
     ),
     "SGD, kernels and cross-validation": ("steps", "kernel", "folds"),
     "Boosted trees": (
-        "boosting-large", "boosting-one-core", "boosting-dask", "boosting-small", "boosting-sparse",
+        "boosting-large", "boosting-one-core", "boosting-flights", "boosting-dask",
+        "boosting-small", "boosting-sparse",
         "trees-predictions", "trees-waiting", "trees-memory",
     ),
     "Random forests": ("forests", "forests-classes"),

@@ -161,7 +161,7 @@ def test_counts_do_not_overflow_at_ten_billion_rows(monkeypatch):
     find = BoostingSolver._find_best_splits
     dtype = choose_histogram_dtype(10**10)
     monkeypatch.setattr(
-        "dask_dml.ensemble._booster._can_grow_locally", lambda _: False
+        "dask_dml.ensemble._solver._can_grow_locally", lambda _: False
     )  # as for so many rows
     monkeypatch.setattr("dask_dml.ensemble._booster.choose_histogram_dtype", lambda _: dtype)
     monkeypatch.setattr(

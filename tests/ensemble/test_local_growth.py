@@ -16,6 +16,8 @@ import dask_dml as dml
 from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml.ensemble import HistGradientBoostingClassifier as Classifier
 from dask_dml.ensemble import HistGradientBoostingRegressor as Regressor
+from dask_dml.ensemble import RandomForestClassifier
+from dask_dml.ensemble._bagging import BuildSparseHistograms
 from dask_dml.ensemble._block_state import BLOCK_STATE
 from dask_dml.ensemble._boosting_queries import BuildHistograms
 from dask_dml.ensemble._local_growth import GrowTrees
@@ -74,9 +76,29 @@ def test_one_call_grows_the_same_trees_as_requests(case, kinds, monkeypatch):
     assert GrowTrees in kinds
     assert BuildHistograms not in kinds
     kinds.clear()
-    monkeypatch.setattr("dask_dml.ensemble._booster._can_grow_locally", lambda _: False)
+    monkeypatch.setattr("dask_dml.ensemble._solver._can_grow_locally", lambda _: False)
     assert same_bits(found, fit(*CASES[case]))
     assert GrowTrees not in kinds
+
+
+@pytest.mark.parametrize("max_leaf_nodes", [12, None])
+@pytest.mark.parametrize("max_request_bytes", [40_000, 2**24])
+@pytest.mark.parametrize("features", [CODES, SPARSE], ids=["dense", "sparse"])
+def test_one_call_grows_the_same_forest_as_requests(
+    features, max_request_bytes, max_leaf_nodes, kinds, monkeypatch
+):
+    def fit_forest():
+        model = RandomForestClassifier(3, max_leaf_nodes=max_leaf_nodes, max_features=1)
+        model.fit(features, CLASS)
+        return model._ensemble, model.oob_score_, model.n_passes_
+
+    monkeypatch.setattr("dask_dml.ensemble._solver.MAX_HISTOGRAM_BYTES", max_request_bytes)
+    monkeypatch.setattr("dask_dml.ensemble._grower._MAX_INITIAL_NODES_PER_TREE", 64)
+    found = fit_forest()
+    assert BuildSparseHistograms not in kinds
+    monkeypatch.setattr("dask_dml.ensemble._solver._can_grow_locally", lambda _: False)
+    assert same_bits(found, fit_forest())
+    assert BuildSparseHistograms in kinds
 
 
 def test_groups_of_trees_and_divided_requests_are_the_same_too(kinds, monkeypatch):
@@ -93,7 +115,7 @@ def test_small_trees_share_calls(kinds):
 def test_iterations_after_an_early_stop_are_dropped(monkeypatch):
     model = Regressor(early_stopping=True, n_iter_no_change=2, learning_rate=0.5, max_leaf_nodes=4)
     found = clone(model).fit(X[:300], Y[:300])
-    monkeypatch.setattr("dask_dml.ensemble._booster._can_grow_locally", lambda _: False)
+    monkeypatch.setattr("dask_dml.ensemble._solver._can_grow_locally", lambda _: False)
     expected = model.fit(X[:300], Y[:300])
     assert 4 < len(found.history_) == len(expected.history_) < 50
     assert same_bits(found._ensemble, expected._ensemble)
@@ -106,7 +128,7 @@ def test_a_later_tree_that_outgrows_its_room_is_grown_again(kinds, monkeypatch):
     monkeypatch.setattr("dask_dml.ensemble._booster._MAX_CALL_NODES", 0)
     monkeypatch.setattr("dask_dml.ensemble._grower._MAX_INITIAL_NODES_PER_TREE", 8)
     found = fit(*case)
-    monkeypatch.setattr("dask_dml.ensemble._booster._can_grow_locally", lambda _: False)
+    monkeypatch.setattr("dask_dml.ensemble._solver._can_grow_locally", lambda _: False)
     assert same_bits(found, fit(*case))
 
 

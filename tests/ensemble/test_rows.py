@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pickle
 from concurrent.futures import ThreadPoolExecutor
+from copy import deepcopy
 from types import SimpleNamespace
 
 import numpy as np
@@ -56,16 +57,15 @@ def fit(request):
 
     def record(executor, query, *number):
         if isinstance(query, StartTrees | HistogramQuery):
-            queries.append(query)
+            queries.append(deepcopy(query))  # A forest ends by dividing its values in place.
             blocks.append(executor._requests[1].open(1, query.reads, loaded={}))
         return ask(executor, query, *number)
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(LocalExecutor, "run_round", record)
         patch.setattr("dask_dml.ensemble._binning._MIN_BLOCK_VALUES", 1)
-        patch.setattr(
-            "dask_dml.ensemble._booster._can_grow_locally", lambda _: False
-        )  # as on a cluster
+        # The trees grow as on a cluster.
+        patch.setattr("dask_dml.ensemble._solver._can_grow_locally", lambda _: False)
         patch.setattr("dask_dml.ensemble._bagging._GROWING_BYTES", 0)  # one tree after the other
         clone(MODELS[request.param]).fit(X, y)
     block = forget(blocks[0])
@@ -124,7 +124,7 @@ def test_a_late_query_finds_its_nodes_split_and_has_the_same_answer():
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(LocalExecutor, "run_round", run_and_repeat)
-        patch.setattr("dask_dml.ensemble._booster._can_grow_locally", lambda _: False)
+        patch.setattr("dask_dml.ensemble._solver._can_grow_locally", lambda _: False)
         HistGradientBoostingRegressor(max_iter=1).fit(X, X[:, 0] + X[:, 1] ** 2)
     assert len(answered) > 3
 

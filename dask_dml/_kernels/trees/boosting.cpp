@@ -3,7 +3,6 @@
 // This is the loop of `BoostingSolver` and its requests. It calls the same kernels in the same
 // order, and so gives the same trees.
 #include <algorithm>
-#include <chrono>
 
 #include "core/team.h"
 #include "trees/open_blocks.h"
@@ -14,12 +13,8 @@
 namespace dml {
 namespace {
 
-using Clock = std::chrono::steady_clock;
-
 // After this time, a call begins no further iteration, so that callbacks hear of the finished ones.
 constexpr std::chrono::milliseconds BATCH_TIME{25};
-// After this time, it begins no further level, so that Python can react to Ctrl-C.
-constexpr std::chrono::milliseconds MAX_TIME{250};
 
 // See `HistogramPool` in ensemble/_local_growth.py.
 template <class Int>
@@ -123,7 +118,7 @@ class Booster {
             const Index n_applied = growth_.lengths[N_SPLITS];
             split_best_nodes(growth_);
             open_.partition(growth_.splits_after(n_applied), std::vector<Index>(blocks_.size()));
-            if (Clock::now() - start_time_ > MAX_TIME) {
+            if (Clock::now() - start_time_ > MAX_CALL_TIME) {
                 break;
             }
         }

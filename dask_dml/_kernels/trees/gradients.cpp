@@ -164,6 +164,11 @@ void count_exponents(View<const int32_t> bits, View<int64_t, 2> counts) {
     }
 }
 
+void add_boosting_sums(const BoostingSums& total, const BoostingSums& added) {
+    total.check(total.gradient_stats.shape(1));
+    total.add(added);
+}
+
 // Round down to the leading run of binary ones, as from 110101 to 110000.
 //
 // The limits of all scales have that form, so each value stays on its side of them.
@@ -244,9 +249,10 @@ void draw_samples(const GradientStore& store, std::optional<Subsample> subsample
         is_drawn[i] &= weight[i] > 0.0;
     }
     if (subsample) {
-        const uint64_t first_state = store.first * GOLDEN_RATIO + subsample->offset;
+        const Subsample rule = *subsample;
+        const uint64_t first = store.first;
         for (Index i = 0; i < is_drawn.size(); i++) {
-            is_drawn[i] &= scramble(first_state + i * GOLDEN_RATIO) < subsample->limit;
+            is_drawn[i] &= rule.has(first + i);
         }
     }
     store.sums.loss.fill(0.0);
@@ -361,6 +367,7 @@ void bind_gradients(Module& module) {
     module.add_kernel<quantize_gradients>(
         "quantize_gradients", "contributions, first, seed, scales"
     );
+    module.add_kernel<add_boosting_sums>("add_boosting_sums", "total, added");
     module.add_kernel<count_exponents>("count_exponents", "bits, counts");
 }
 

@@ -7,6 +7,7 @@
 #include "core/binding.h"
 #include "core/checks.h"
 #include "loss/losses.h"
+#include "trees/sampling.h"
 
 namespace dml {
 
@@ -96,13 +97,6 @@ struct BlockTargets {
     std::optional<View<const int32_t>> classes;
     std::optional<View<const double>> numbers;
     FIELDS(classes, numbers)
-};
-
-// See `Subsample` in _numerics/matrix/sampling.py.
-struct Subsample {
-    uint64_t offset;
-    uint64_t limit;
-    FIELDS(offset, limit)
 };
 
 // A store is filled by these three, in this order.

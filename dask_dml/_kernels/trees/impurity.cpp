@@ -1,7 +1,7 @@
-// Finds the split of a forest's node that most reduces its impurity.
-//
 // Weights and targets stay in the integer units of the histograms (see cells.h), and only the
 // results are converted.
+#include "trees/impurity.h"
+
 #include <algorithm>
 #include <cmath>
 #include <numeric>
@@ -9,9 +9,6 @@
 #include "core/buffer.h"
 #include "core/elementary.h"
 #include "core/team.h"
-#include "trees/cells.h"
-#include "trees/layout.h"
-#include "trees/nodes.h"
 
 namespace dml {
 namespace {
@@ -28,53 +25,11 @@ constexpr double CATEGORY_DISCOUNT = 0.75;
 // If all the features that a node has drawn are constant in it, their number is multiplied by this.
 constexpr Index REDRAW_FACTOR = 4;
 constexpr double ROUNDING = 1e-15;
-constexpr double LOG_2 = 0.6931471805599453;  // converts an entropy to bits
 // The gain of a split that does not reduce a node's impurity. It is positive, because the splits
 // below such a split may well reduce it.
 constexpr double NO_GAIN = 1e-200;
 // The gain of a split that must not be made.
 constexpr double FORBIDDEN = -1.0;
-
-enum class Criterion { GINI, ENTROPY, SQUARED_ERROR, POISSON };
-
-// See `ImpuritySettings` in ensemble/_bagging.py.
-struct ImpuritySettings {
-    Index n_classes;
-    bool is_logarithmic;
-    double min_samples_split;
-    double min_samples_leaf;
-    double min_weight_leaf;
-    double min_gain;
-    double weight_unit;
-    double target_unit;
-    double origin;
-    bool has_rounded_weights;
-    FIELDS(
-        n_classes,
-        is_logarithmic,
-        min_samples_split,
-        min_samples_leaf,
-        min_weight_leaf,
-        min_gain,
-        weight_unit,
-        target_unit,
-        origin,
-        has_rounded_weights
-    )
-
-    // Return the mean in the units of y, from sums in the integer units of the histograms.
-    ALWAYS_INLINE double compute_mean(double target, double weight) const {
-        return origin + target / weight * (target_unit / weight_unit);
-    }
-
-    // Return the factor that converts a gain from the integer units of the histograms.
-    double get_gain_unit(Criterion criterion) const {
-        if (criterion == Criterion::SQUARED_ERROR) {
-            return target_unit * (target_unit / weight_unit);
-        }
-        return criterion == Criterion::ENTROPY ? weight_unit / LOG_2 : weight_unit;
-    }
-};
 
 // Return a class's term in the impurity, given its weight w: w log(w) for entropy, or w^2 for Gini.
 template <Criterion criterion>
@@ -602,11 +557,8 @@ class SplitSearch {
     Totals child_;
 };
 
-// Find the best splits of the m `examined` nodes, and add their children to the table.
-//
-// `first_child` is the first of 2 m free rows. A node that has to draw more features and be
-// examined again keeps its flag `can_split`, and all other nodes lose it. Returns false if the
-// histograms have a bin that does not exist.
+}  // namespace
+
 bool find_purest_splits(
     SparseHistograms histograms,
     View<const int64_t> examined,
@@ -650,17 +602,6 @@ bool find_purest_splits(
         return false;
     }
     return true;
-}
-
-}  // namespace
-
-void bind_impurity(Module& module) {
-    module.add_kernel<find_purest_splits>(
-        "find_purest_splits",
-        "histograms, examined, first_child, table, features, feature_of_bin, cell_format, "
-        "settings, "
-        "n_threads"
-    );
 }
 
 }  // namespace dml

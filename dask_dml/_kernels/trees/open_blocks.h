@@ -1,5 +1,7 @@
-// The steps of boosting that take all blocks of a process at once, on its team of threads.
+// The steps of growth that take all blocks of a process at once, on its team of threads.
 #pragma once
+
+#include <chrono>
 
 #include "loss/losses.h"
 #include "trees/cell_sums.h"
@@ -7,6 +9,11 @@
 #include "trees/partition.h"
 
 namespace dml {
+
+using Clock = std::chrono::steady_clock;
+
+// After this time, a kernel begins no further level, so that Python can react to Ctrl-C.
+constexpr std::chrono::milliseconds MAX_CALL_TIME{250};
 
 // See `BoostedBlock` in ensemble/_gradients.py.
 struct BoostedBlock {

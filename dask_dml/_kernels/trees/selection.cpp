@@ -195,6 +195,17 @@ void make_all_splits(const Growth& growth) {
     }
 }
 
+// Return the smallest positive gain, or 0 if there is none.
+double find_min_gain(View<const double> gains) {
+    double smallest = 0.0;
+    for (Index i = 0; i < gains.size(); i++) {
+        if (gains[i] > 0.0 && (smallest == 0.0 || gains[i] < smallest)) {
+            smallest = gains[i];
+        }
+    }
+    return smallest;
+}
+
 void check_and_split_best_nodes(const Growth& growth) {
     growth.check();
     split_best_nodes(growth);
@@ -225,13 +236,7 @@ bool FlatTrees::has_room_for(const Growth& growth) const {
 }
 
 double FlatTrees::last_min_gain() const {
-    double smallest = 0.0;
-    for (const double gain : gains.slice(roots[lengths[N_FLAT_TREES] - 1], lengths[N_FLAT_NODES])) {
-        if (gain > 0.0 && (smallest == 0.0 || gain < smallest)) {
-            smallest = gain;
-        }
-    }
-    return smallest;
+    return find_min_gain(gains.slice(roots[lengths[N_FLAT_TREES] - 1], lengths[N_FLAT_NODES]));
 }
 
 void plant_roots(const Growth& growth, View<const uint64_t> paths, double max_value) {
@@ -348,6 +353,7 @@ void bind_selection(Module& module) {
     module.add_kernel<check_and_split_best_nodes>("split_best_nodes", "growth");
     module.add_kernel<bound_all_children>("bound_children", "growth, parents");
     module.add_kernel<flatten_trees>("flatten_trees", "growth, shrinkage, flat");
+    module.add_kernel<find_min_gain>("find_min_gain", "gains");
     module.add_kernel<plant_roots>("plant_roots", "growth, paths, max_value");
 }
 

@@ -64,7 +64,7 @@ struct FlatTrees {
 
     void check(const NodeTable& table) const;
     bool has_room_for(const Growth& growth) const;
-    // As `Trees.last_min_gain` in ensemble/_predictor.py.
+    // The smallest gain of a split of the last tree, or 0 if it has none.
     double last_min_gain() const;
 };
 

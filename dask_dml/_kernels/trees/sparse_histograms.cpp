@@ -1,19 +1,15 @@
 // Builds and adds the histograms of a forest's nodes; see cells.h.
+#include "trees/sparse_histograms.h"
+
 #include <algorithm>
 #include <utility>
 
 #include "core/buffer.h"
 #include "core/team.h"
 #include "trees/bits.h"
-#include "trees/block.h"
-#include "trees/cells.h"
 
 namespace dml {
 namespace {
-
-// The columns of a request for histograms: the node's index and tree, `Node::path`, and how many
-// features it draws.
-enum RequestColumn : Index { NODE_INDEX, NODE_TREE, NODE_PATH, NODE_FEATURES, N_REQUEST_COLUMNS };
 
 // Draws random subsets of the features, by Floyd's algorithm.
 class FeatureSampler {
@@ -286,14 +282,89 @@ class CellBuilder {
     bool has_sparse_ = false;           // whether a sparse block has any of them
 };
 
-// Build the sparse histograms of some nodes from their in-bag samples.
-//
-// - `blocks`: their contributions are numbers of draws.
-// - `weights_and_targets`: for each block, an array of shape (n, 2). It has the weight of one draw
-//   of each sample, and its class or its weighted target.
-// - `nodes`: the request, with a row for each node.
-// - `cells`, `starts`: the output. Node i gets `cells[starts[i] : starts[i + 1]]`. Beforehand, that
-//   must be room for one cell more than the node can have.
+// Merge the cells of one node into `out`, and return their number.
+Index merge_cells(Cells one, Cells other, Index count_bits, View<int64_t, 2> out) {
+    const Index n_one = one.shape(0);
+    const Index n_other = other.shape(0);
+    require(n_one + n_other <= out.shape(0), "cells is too short for the sum");
+    Index i = 0;
+    Index j = 0;
+    Index n_out = 0;
+    for (; i < n_one && j < n_other; n_out++) {
+        // Branch-free: take the smaller key from each list that has it, and advance those lists.
+        const Index one_key = one(i, KEY_AND_COUNT) >> count_bits;
+        const Index other_key = other(j, KEY_AND_COUNT) >> count_bits;
+        const Index is_in_one = one_key <= other_key;
+        const Index is_in_other = other_key <= one_key;
+        const View<int64_t> sum = out[n_out];
+        for (Index k = 0; k < sum.size(); k++) {
+            sum[k] = add_modulo(is_in_one * one(i, k), is_in_other * other(j, k));
+        }
+        // The key shares an integer with the count, but only the counts should add up.
+        const uint64_t key_added_twice = is_in_one * is_in_other * one_key;
+        sum[KEY_AND_COUNT] = subtract_modulo(sum[KEY_AND_COUNT], key_added_twice << count_bits);
+        i += is_in_one;
+        j += is_in_other;
+    }
+    const Cells rest = i < n_one ? one.slice(i, n_one) : other.slice(j, n_other);
+    const View<int64_t, 2> tail = out.slice(n_out, n_out + rest.shape(0));
+    for (Index k = 0; k < rest.size(); k++) {
+        tail.flat()[k] = rest.flat()[k];
+    }
+    return n_out + rest.shape(0);
+}
+
+// Merge two sets of sparse histograms of the same nodes into `cells` and `starts`.
+void add_sparse_histograms(
+    SparseHistograms one,
+    SparseHistograms other,
+    Index count_bits,
+    View<int64_t, 2> cells,
+    View<int64_t> starts
+) {
+    const Index n_nodes = starts.size() - 1;
+    require(n_nodes >= 0 && cells.shape(1) > 0, "starts and the rows of cells must not be empty");
+    require(0 < count_bits && count_bits < 64, "count_bits do not fit in a cell");
+    one.check(n_nodes, cells.shape(1));
+    other.check(n_nodes, cells.shape(1));
+
+    Index n_cells = 0;
+    starts[0] = 0;
+    for (Index i = 0; i < n_nodes; i++) {
+        const View<int64_t, 2> unused = cells.slice(n_cells, cells.shape(0));
+        n_cells += merge_cells(one.get_cells(i), other.get_cells(i), count_bits, unused);
+        starts[i + 1] = n_cells;
+    }
+}
+
+}  // namespace
+
+void reserve_cells(
+    const std::vector<Block>& blocks,
+    BinLayout layout,
+    CellFormat format,
+    View<const int64_t, 2> nodes,
+    View<int64_t> starts
+) {
+    const Index max_bins = layout.check();
+    format.check();
+    require_shape("nodes", nodes, {nodes.shape(0), N_REQUEST_COLUMNS});
+    require_shape("starts", starts, {nodes.shape(0) + 1});
+    for (const Block& block : blocks) {
+        block.partition.check();
+    }
+    starts[0] = 0;
+    for (Index i = 0; i < nodes.shape(0); i++) {
+        const Index n_features =
+            checked_index("nodes", nodes(i, NODE_FEATURES), layout.n_features() + 1);
+        Index n_samples = 0;
+        for (const Block& block : blocks) {
+            n_samples += block.partition.samples(nodes(i, NODE_INDEX), IN_BAG).size();
+        }
+        starts[i + 1] = starts[i] + bound_cells(n_samples, n_features, max_bins, format) + 1;
+    }
+}
+
 void build_sparse_histograms(
     const std::vector<Block>& blocks,
     const std::vector<View<const int64_t, 2>>& weights_and_targets,
@@ -359,66 +430,9 @@ void build_sparse_histograms(
     }
 }
 
-// Merge the cells of one node into `out`, and return their number.
-Index merge_cells(Cells one, Cells other, Index count_bits, View<int64_t, 2> out) {
-    const Index n_one = one.shape(0);
-    const Index n_other = other.shape(0);
-    require(n_one + n_other <= out.shape(0), "cells is too short for the sum");
-    Index i = 0;
-    Index j = 0;
-    Index n_out = 0;
-    for (; i < n_one && j < n_other; n_out++) {
-        // Branch-free: take the smaller key from each list that has it, and advance those lists.
-        const Index one_key = one(i, KEY_AND_COUNT) >> count_bits;
-        const Index other_key = other(j, KEY_AND_COUNT) >> count_bits;
-        const Index is_in_one = one_key <= other_key;
-        const Index is_in_other = other_key <= one_key;
-        const View<int64_t> sum = out[n_out];
-        for (Index k = 0; k < sum.size(); k++) {
-            sum[k] = add_modulo(is_in_one * one(i, k), is_in_other * other(j, k));
-        }
-        // The key shares an integer with the count, but only the counts should add up.
-        const uint64_t key_added_twice = is_in_one * is_in_other * one_key;
-        sum[KEY_AND_COUNT] = subtract_modulo(sum[KEY_AND_COUNT], key_added_twice << count_bits);
-        i += is_in_one;
-        j += is_in_other;
-    }
-    const Cells rest = i < n_one ? one.slice(i, n_one) : other.slice(j, n_other);
-    const View<int64_t, 2> tail = out.slice(n_out, n_out + rest.shape(0));
-    for (Index k = 0; k < rest.size(); k++) {
-        tail.flat()[k] = rest.flat()[k];
-    }
-    return n_out + rest.shape(0);
-}
-
-// Merge two sets of sparse histograms of the same nodes into `cells` and `starts`.
-void add_sparse_histograms(
-    SparseHistograms one,
-    SparseHistograms other,
-    Index count_bits,
-    View<int64_t, 2> cells,
-    View<int64_t> starts
-) {
-    const Index n_nodes = starts.size() - 1;
-    require(n_nodes >= 0 && cells.shape(1) > 0, "starts and the rows of cells must not be empty");
-    require(0 < count_bits && count_bits < 64, "count_bits do not fit in a cell");
-    one.check(n_nodes, cells.shape(1));
-    other.check(n_nodes, cells.shape(1));
-
-    Index n_cells = 0;
-    starts[0] = 0;
-    for (Index i = 0; i < n_nodes; i++) {
-        const View<int64_t, 2> unused = cells.slice(n_cells, cells.shape(0));
-        n_cells += merge_cells(one.get_cells(i), other.get_cells(i), count_bits, unused);
-        starts[i + 1] = n_cells;
-    }
-}
-
-}  // namespace
-
 void bind_sparse_histograms(Module& module) {
-    module.add_constant("NODE_INDEX", NODE_INDEX);
-    module.add_constant("NODE_FEATURES", NODE_FEATURES);
+    module.add_constant("N_REQUEST_COLUMNS", N_REQUEST_COLUMNS);
+    module.add_kernel<reserve_cells>("reserve_cells", "blocks, layout, cell_format, nodes, starts");
     module.add_kernel<build_sparse_histograms>(
         "build_sparse_histograms",
         "blocks, weights_and_targets, layout, cell_format, nodes, cells, starts, n_threads"

@@ -11,16 +11,14 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml._utils.batches import chunk_edges, iter_batches
-from dask_dml._utils.splitmix import GOLDEN_RATIO, scramble
+from dask_dml import _kernels
+from dask_dml._utils.batches import chunk_edges
 from dask_dml._utils.typing import Array
 
 SAMPLE_SEED = 20151
 # When a fraction f of the rows is sampled to estimate a Gram matrix, every row is drawn with a
 # probability of at least ``_MIN_PROBABILITY * f``.
 _MIN_PROBABILITY = 0.5
-# Rows are hashed in batches of this size, so that a batch stays in the CPU cache.
-_PIECE_ROWS = 8192
 
 
 def rank_rows(indices: NDArray[np.integer[Any]], seed: int = 0) -> NDArray[np.uint64]:
@@ -30,15 +28,13 @@ def rank_rows(indices: NDArray[np.integer[Any]], seed: int = 0) -> NDArray[np.ui
     form a random sample that does not depend on how the table is split into blocks.
     """
     ranks: NDArray[np.uint64] = np.array(indices, np.uint64, order="C")
-    offset = _hash_seed(seed)
-    for part in iter_batches(ranks.reshape(-1), _PIECE_ROWS):
-        part[:] = scramble(part * GOLDEN_RATIO + offset)
+    _kernels.rank_rows(ranks.reshape(-1), _hash_seed(seed))
     return ranks
 
 
 @lru_cache(maxsize=16)
-def _hash_seed(seed: int) -> np.uint64:
-    return np.random.default_rng(seed).integers(0, 2**64, dtype=np.uint64)
+def _hash_seed(seed: int) -> int:
+    return int(np.random.default_rng(seed).integers(0, 2**64, dtype=np.uint64))
 
 
 class Subsample(NamedTuple):
@@ -50,7 +46,7 @@ class Subsample(NamedTuple):
     @classmethod
     def of(cls, fraction: float, seed: int) -> Subsample | None:
         """Return the rule for a positive ``fraction``, or None if that means all rows."""
-        return cls(int(_hash_seed(seed)), int(fraction * 2.0**64)) if fraction < 1.0 else None
+        return cls(_hash_seed(seed), int(fraction * 2.0**64)) if fraction < 1.0 else None
 
 
 def is_sampled(first: int, n_rows: int, fraction: float, seed: int) -> NDArray[np.bool_]:
@@ -58,9 +54,10 @@ def is_sampled(first: int, n_rows: int, fraction: float, seed: int) -> NDArray[n
 
     The result covers ``n_rows`` consecutive rows, starting at the row index ``first``.
     """
-    if not 0.0 < fraction < 1.0:
-        return np.full(n_rows, fraction > 0.0)
-    return rank_rows(np.arange(first, first + n_rows), seed) < np.uint64(fraction * 2.0**64)
+    marks = np.full(n_rows, fraction > 0.0)
+    if fraction > 0.0 and (subsample := Subsample.of(fraction, seed)) is not None:
+        _kernels.mark_sampled(subsample, first, marks)
+    return marks
 
 
 def choose_rows(ranks: NDArray[np.uint64], n_drawn: int) -> NDArray[np.intp]:

@@ -67,7 +67,7 @@ def test_answers_depend_on_neither_alignment_nor_strides(name, monkeypatch):
 
     monkeypatch.setattr(LocalExecutor, "run_round", record)
     # Boosting then asks as it does on a cluster.
-    monkeypatch.setattr("dask_dml.ensemble._booster._can_grow_locally", lambda _: False)
+    monkeypatch.setattr("dask_dml.ensemble._solver._can_grow_locally", lambda _: False)
     for move in (strided, unaligned):
 
         def store(values, move=move):
