@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import csv
 import json
 import re
 from collections.abc import Callable, Iterator
@@ -19,11 +20,11 @@ from dask_dml._escapes import escape_cell
 from dask_dml._faults.scope import Scope
 from dask_dml._html.formats import format_count
 from dask_dml._numerics.blas import blas_environment
-from dask_dml._storage.remote_access import explain_access_errors
 from dask_dml._storage.zarr.overwrite import check_output_file
 from dask_dml._utils.display import plain_json
 from dask_dml._utils.objects import shorten_list
 from dask_dml._utils.paths import without_secrets
+from dask_dml._utils.remote_access import explain_access_errors
 from dask_dml._utils.storage_requests import open_filesystem
 from dask_dml.errors import ClusterError, StoreExistsError
 
@@ -76,7 +77,7 @@ def _parse_filter(text: str) -> tuple[str, str, str]:
     return column, operator, value
 
 
-filter_option = shared_option(
+_filter_option = shared_option(
     "--filter",
     "filters",
     multiple=True,
@@ -85,6 +86,43 @@ filter_option = shared_option(
     help="Read only the rows of files that meet a condition, such as 'day>=2027-01-01'. "
     "Repeatable; all must hold.",
 )
+
+
+def _parse_sep(text: str) -> str:
+    return "\t" if text == r"\t" else text
+
+
+def _parse_names(text: str) -> list[str]:
+    return next(csv.reader([text], skipinitialspace=True), [])
+
+
+# These have the names of the arguments of `read_frame`.
+_CSV_OPTIONS: dict[str, dict[str, Any]] = {
+    "--sep": {"type": _parse_sep, "metavar": "TEXT", "help": "Separator of CSV files."},
+    "--decimal": {"help": "Their decimal mark."},
+    "--thousands": {"help": "Their thousands separator."},
+    "--encoding": {"help": "Their encoding."},
+    "--quotechar": {"help": "Their quotation mark; '' if nothing is quoted."},
+    "--skiprows": {"type": int, "metavar": "N", "help": "Number of lines above their table."},
+    "--header/--no-header": {"default": None, "help": "Whether they have a row of names."},
+    "--names": {"type": _parse_names, "metavar": "A,B,...", "help": "Names of their columns."},
+    "--na-values": {"multiple": True, "help": "Text for a missing value in them. Repeatable."},
+}
+
+
+def file_options(command: Command) -> Command:
+    """Add --filter, and the options that say how CSV files are written if detecting that fails."""
+    for name, settings in reversed(_CSV_OPTIONS.items()):
+        command = shared_option(name, **settings)(command)
+    return _filter_option(command)
+
+
+def get_csv_arguments() -> dict[str, Any]:
+    """Return the options of `file_options` that were given for CSV files."""
+    names = (
+        option.partition("/")[0].removeprefix("--").replace("-", "_") for option in _CSV_OPTIONS
+    )
+    return {name: get_option(name) for name in names if get_option(name) not in (None, ())}
 
 
 def output_options(command: Command) -> Command:
@@ -111,7 +149,7 @@ def stores_argument(command: Command) -> Command:
     owner_help = "Party that owns a STORE; only its workers read it. Give one per store, in order."
     command = shared_option("--key", type=click.File("rb"), metavar="FILE", help=key_help)(command)
     command = shared_option("--owner", multiple=True, metavar="NAME", help=owner_help)(command)
-    command = filter_option(command)
+    command = file_options(command)
     return click.argument("stores", nargs=-1, required=True, metavar="STORE...")(command)
 
 

@@ -13,7 +13,8 @@ from dask.utils import parse_bytes
 from dask_dml._cli.common import (
     cluster_options,
     columns_option,
-    filter_option,
+    file_options,
+    get_csv_arguments,
     get_option,
     output_options,
     overwrite_option,
@@ -83,7 +84,7 @@ chunks_option = click.option(
     "--target",
     help="Column to predict, if there is one. Omit it for svmlight files.",
 )
-@filter_option
+@file_options
 @columns_option("--drop", "Column to exclude.")
 @columns_option("--categorical", "Column of categories, which models see as one-hot features.")
 @columns_option("--one-hot", "Deprecated: use --categorical.")
@@ -105,16 +106,6 @@ chunks_option = click.option(
     type=click.Choice(["csv", "parquet", "svmlight"]),
     help="File format; by default it is inferred from the file extension.",
 )
-@click.option("--sep", help="Column separator of CSV files; by default it is detected.")
-@click.option("--decimal", help="Decimal point of CSV files; by default it is detected.")
-@click.option("--thousands", help="Thousands separator of CSV files; by default it is detected.")
-@click.option("--encoding", help="Encoding of CSV files; by default it is detected.")
-@click.option(
-    "--na-values",
-    multiple=True,
-    metavar="TEXT",
-    help="Text that stands for a missing value in CSV files. Repeatable.",
-)
 @layout_option(default="horizontal")
 @chunks_option
 @overwrite_option
@@ -124,7 +115,7 @@ chunks_option = click.option(
     help="Add the rows to an existing dataset, which keeps its target and encodings.",
 )
 @output_options
-def ingest_command(sources: tuple[str, ...], store: str, sep: str | None, **options: Any) -> None:
+def ingest_command(sources: tuple[str, ...], store: str, **options: Any) -> None:
     """Convert CSV, Parquet or svmlight files to a dataset.
 
     SOURCES are paths, quoted globs, folders or URLs, or one other dataset; the last argument is
@@ -133,10 +124,7 @@ def ingest_command(sources: tuple[str, ...], store: str, sep: str | None, **opti
     print_status(f"reading {', '.join(sources)}")
     stopwatch = Stopwatch()
     source = sources[0] if len(sources) == 1 else list(sources)
-    is_escaped_tab = sep == r"\t"
-    dataset = ingest(
-        source, store, sep="\t" if is_escaped_tab else sep, filters=get_option("filters"), **options
-    )
+    dataset = ingest(source, store, filters=get_option("filters"), **get_csv_arguments(), **options)
     print_status(f"wrote {dataset.url} in {stopwatch.seconds:.1f} s")
     _print_dataset(dataset)
 
@@ -264,7 +252,7 @@ def _save_plot(result: Profile | Drift, path: str | None) -> None:
 @click.command("profile")
 @click.argument("store")
 @click.option("--target", metavar="COLUMN", help="Show how each column bears on this one.")
-@filter_option
+@file_options
 @plot_option
 @cluster_options
 @output_options
@@ -304,7 +292,7 @@ def profile_command(store: str, target: str | None, plot: str | None) -> None:
     type=click.Choice(SEVERITIES[1:].tolist()),  # all except "none"
     help="Exit with status 1 if a column or the target has drifted at least this much.",
 )
-@filter_option
+@file_options
 @drop_option
 @plot_option
 @cluster_options

@@ -10,7 +10,7 @@ from dask_dml._cli.common import (
     check_output_free,
     cluster_options,
     columns_option,
-    filter_option,
+    file_options,
     get_option,
     output_options,
     overwrite_option,
@@ -40,7 +40,7 @@ from dask_dml.inspection._report import write_report
     help="Raw rows in CSV or Parquet, on which the export must predict what the model does.",
 )
 @click.option("--connection", metavar="URL", help="The PostgreSQL server that runs --check.")
-@filter_option
+@file_options
 @overwrite_option
 @output_options
 def export_command(model: str, out: str, overwrite: bool, **options: Any) -> None:
@@ -71,7 +71,7 @@ def export_command(model: str, out: str, overwrite: bool, **options: Any) -> Non
 @click.option("--out", required=True, metavar="FILE", help="Output file or URL, in HTML.")
 @click.option("--target", metavar="COLUMN", help="Target column, if the input is files.")
 @click.option("--title", help="Title of the report.")
-@filter_option
+@file_options
 @pos_label_option
 @on_mismatch_option
 @cluster_options

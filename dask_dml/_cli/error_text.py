@@ -45,8 +45,9 @@ def format_for_command(message: object, command: click.Command | None) -> str:
     for option in options:
         if isinstance(option, click.Option):
             name = _ARGUMENTS.get(option.opts[0], option.name)
-            # The value is True, an ellipsis, a quoted string, a list, or a dict with one entry.
-            argument_pattern = rf"\b{name}=(True|\.\.\.|'[^']*'|\[[^\]]*\]|\{{[^}}]*\}})"
+            # A value is a boolean, an ellipsis, a quoted string, a list, or a dict with one entry.
+            value_pattern = r"True|False|\.\.\.|'[^']*'|\[[^\]]*\]|\{[^}]*\}"
+            argument_pattern = rf"\b{name}=({value_pattern})"
             text = re.sub(argument_pattern, partial(_as_option, option), text)
     text = re.sub(r"\w+\((--[^()]*)\)", r"\1", text)  # "Class(--x y)" becomes "--x y".
     return text.replace("pass --", "use --")
@@ -58,6 +59,8 @@ def _as_option(option: click.Option, argument: re.Match[str]) -> str:
     flag = option.opts[0]
     if literal == "True":
         return flag
+    if literal == "False":
+        return option.secondary_opts[0] if option.secondary_opts else argument[0]
     if literal == "...":
         return f"{flag} {option.metavar or literal}"
     values = re.findall(r"'([^']*)'", literal) or ["..."]

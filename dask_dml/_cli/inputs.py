@@ -11,6 +11,7 @@ from sklearn.base import BaseEstimator
 
 from dask_dml import open_dataset
 from dask_dml._cli.common import (
+    get_csv_arguments,
     get_option,
 )
 from dask_dml._html.formats import format_count
@@ -18,6 +19,7 @@ from dask_dml._partitions.collections.compute import compute
 from dask_dml._partitions.values.filters import RowFilter, parse_filters
 from dask_dml._storage.parties.federated_dataset import OwnedDataset
 from dask_dml._storage.zarr.dataset import Dataset
+from dask_dml._tables.readers.file_schema import CsvOptions
 from dask_dml._tables.readers.read_frame import (
     OpenedTable,
     are_table_files,
@@ -33,9 +35,10 @@ def get_filter() -> RowFilter:
 
 
 def refuse_filter() -> None:
-    """Raise a usage error if --filter is given. Call this if the input is a dataset."""
+    """Raise an error if an option for files is given. Call this if the input is a dataset."""
     if get_option("filters"):
         raise click.UsageError("--filter is for files: filter a dataset's rows when you ingest it")
+    CsvOptions(**get_csv_arguments()).require_defaults("a dataset")
 
 
 def require_matches(frame: Any) -> None:
@@ -53,7 +56,7 @@ def require_matches(frame: Any) -> None:
 
 def open_files(paths: Sequence[str], fitted: BaseEstimator | None = None) -> OpenedTable:
     """Open the rows that --filter selects, parsed like the training data of a model, if any."""
-    opened = open_for_model(fitted, list(paths), get_filter())
+    opened = open_for_model(fitted, list(paths), get_filter(), **get_csv_arguments())
     require_matches(opened.frame)
     return opened
 

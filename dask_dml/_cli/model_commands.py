@@ -14,7 +14,8 @@ from sklearn.base import BaseEstimator
 from dask_dml._cli.common import (
     cluster_options,
     columns_option,
-    filter_option,
+    file_options,
+    get_csv_arguments,
     output_options,
     overwrite_option,
     print_result,
@@ -56,7 +57,7 @@ from dask_dml.model_selection import train_test_split
 @click.option("--time", metavar="COLUMN", help="Time column; the latest rows become the test set.")
 @click.option("--seed", type=int, default=0, help="Random seed, for a reproducible split.")
 @columns_option("--as-text", "Column of ids or codes, such as 1.10, that must not become numbers.")
-@filter_option
+@file_options
 @cluster_options
 @overwrite_option
 @output_options
@@ -105,7 +106,8 @@ def split(
         file_format, files = list_files(sources, given=None, row_filter=get_filter())
         _check_sources_survive([file.url for file in files], train=train, test=test)
         dtype = dict.fromkeys(as_text, str) or None
-        source = open_tables(file_format, files, CsvOptions(), dtype, get_filter()).frame
+        options = CsvOptions(**get_csv_arguments())
+        source = open_tables(file_format, files, options, dtype, get_filter()).frame
         require_matches(source)
     elif as_text:
         raise click.UsageError(f"--as-text is for files, but {source} is a dataset: leave it out")

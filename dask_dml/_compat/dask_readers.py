@@ -42,14 +42,7 @@ class CsvRead(NamedTuple):
     row_bytes: int  # of the parsed columns, without the characters of text
 
 
-class MappedRead(NamedTuple):
-    """A `dask.dataframe.from_map`, with the first argument of its function for each partition."""
-
-    parts: Sequence[object]
-    columns: Sequence[str]
-
-
-def list_reads(frame: dd.DataFrame | dd.Series) -> Iterator[ParquetRead | CsvRead | MappedRead]:
+def list_reads(frame: dd.DataFrame | dd.Series) -> Iterator[ParquetRead | CsvRead]:
     """Yield a description of each reader that a frame derives from.
 
     Selections of columns or partitions show in it only if the frame has been simplified.
@@ -63,7 +56,8 @@ def list_reads(frame: dd.DataFrame | dd.Series) -> Iterator[ParquetRead | CsvRea
             first_arguments = node.iterables[0]
             parts = [first_arguments[index] for index in node._partitions]
             is_csv = node.operand("label") == "read-csv" and parts and isinstance(parts[0], Task)
-            yield _describe_csv(node, parts) if is_csv else MappedRead(parts, node.columns)
+            if is_csv:
+                yield _describe_csv(node, parts)
 
 
 def _describe_parquet(node: ReadParquetFSSpec | ReadParquetPyarrowFS) -> ParquetRead:

@@ -639,6 +639,29 @@ def get_executing_keys(worker: Worker) -> set[Key]:
     return {task.key for task in worker.state.executing}
 
 
+def is_executing(worker: Worker, key: Key) -> bool:
+    """Like `get_executing_keys` for one task, which is safe in any thread."""
+    return worker.state.tasks.get(key) in worker.state.executing
+
+
+def count_input_bytes(worker: Worker, key: Key) -> int | None:
+    """Return the size of a task's inputs, or None if it has none."""
+    inputs = worker.state.tasks[key].dependencies
+    return sum(each.nbytes or 0 for each in inputs) if inputs else None
+
+
+def count_spillable_bytes(worker: Worker) -> int:
+    """Return the size of the results that Dask holds in memory, if it can spill them."""
+    return int(getattr(getattr(worker.data, "fast", None), "total_weight", 0))
+
+
+async def spill_results(worker: Worker, is_needed: Callable[[], bool]) -> None:
+    """Have Dask move one result after the other to disk, while that is needed and works."""
+    results: Any = worker.data
+    while is_needed() and results.evict() >= 0:
+        await asyncio.sleep(0)
+
+
 def read_result(worker: Worker, key: Key) -> object:
     """Return ``worker.data[key]``. For a result in memory, skip the metrics, which take longer."""
     try:

@@ -29,7 +29,7 @@ from dask_dml._partitions.blocks.block_source import (
 from dask_dml._partitions.blocks.cache.fit_cache import GetStore
 from dask_dml._partitions.blocks.cache.paging import PagedState, page_out
 from dask_dml._partitions.blocks.cache.store import BlockStore, ObjectBuffer
-from dask_dml._partitions.memory.buffer_manager import requeue_as
+from dask_dml._partitions.memory.buffer_manager import requeue
 from dask_dml._partitions.values.masks import fill_masked
 from dask_dml._utils.context import set_within
 from dask_dml._utils.functions import CallOnLoad
@@ -143,7 +143,7 @@ class HeldChunk:
                 "dml.cache.limit in Dask's configuration so that all chunks fit on disk"
             )
         # The blocks of a query that were in memory say nothing of what loading takes.
-        requeue_as((self.store.settings.token, "load"))
+        requeue(kind=(self.store.settings.token, "load"))
         with self._loading:
             if (values := self.peek(names)) is not None:  # Another thread was faster.
                 return values

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from importlib.util import find_spec
 from typing import Any
 
 import numpy as np
@@ -38,12 +37,12 @@ def check_export(
         opened = open_for_model(pipeline, X)
         X = opened.frame
         parts = (part for partition in opened.partitions for part in partition.parts)
-        parquet_parts = (part for part in parts if isinstance(part, ParquetPart))
+        parquet_parts = (part for part in parts if isinstance(part, ParquetPart) and not part.piece)
         parquet_files = [part.file for part in parquet_parts if 0 in part.row_groups]
     rows = _load_rows(pipeline, graph, X)
     expected = _predict(pipeline, graph, rows)
     rows = rows.rename(columns=str)[graph.input_names]
-    if parquet_files and find_spec("duckdb"):
+    if parquet_files:
         rows = reread_with_duckdb(rows, parquet_files)
     for (method, in_python), exported in zip(expected.items(), run(graph, rows), strict=True):
         exported = exported.reshape(in_python.shape)

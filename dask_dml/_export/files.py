@@ -74,7 +74,7 @@ def export(
         If a step is not fitted.
     ModuleNotFoundError
         If the extra ``onnx`` is not installed for ONNX, or the extra ``sql`` for a ``check`` in
-        DuckDB or PostgreSQL.
+        PostgreSQL.
 
     Notes
     -----

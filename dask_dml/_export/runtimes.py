@@ -11,6 +11,7 @@ from functools import partial
 from tempfile import TemporaryDirectory
 from typing import Any, Protocol, TypeAlias
 
+import duckdb
 import numpy as np
 import pandas as pd
 import pyarrow as pa
@@ -138,7 +139,6 @@ def _reporting_failure(runtime: str) -> Iterator[None]:
 
 
 def _run_duckdb(query: str, table: pa.Table) -> Sequence[Any]:
-    duckdb = import_extra("duckdb", "sql", _PURPOSE)
     with _reporting_failure("DuckDB"), duckdb.connect() as database:
         database.register(_TABLE, table)
         return list(database.execute(query).fetchall())
@@ -146,7 +146,6 @@ def _run_duckdb(query: str, table: pa.Table) -> Sequence[Any]:
 
 def reread_with_duckdb(rows: pd.DataFrame, files: Sequence[File]) -> pd.DataFrame:
     """Replace the values from our Parquet reader by DuckDB's, so that no mistake can cancel out."""
-    duckdb = import_extra("duckdb", "sql", _PURPOSE)
     with TemporaryDirectory(prefix="dml-check-") as folder:
         # For URLs, DuckDB would need an extension and credentials of its own.
         copies = {f"{folder}/{number}.parquet": file for number, file in enumerate(files)}

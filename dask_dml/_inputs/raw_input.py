@@ -61,7 +61,8 @@ def read_like_training(
         return table.astype(np.float32) if needs_rounding else table
     encoder = make_encoder(columns, kind)
     check = make_check(columns, is_partial(step))
-    if notations := get_notations(table):
+    table, notations = encoder.respell(table, get_notations(table))
+    if notations:
         table, check = reconcile(table, notations, encoder, check)
     return table_of(table).encode(encoder, check)
 

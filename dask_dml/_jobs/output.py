@@ -46,7 +46,6 @@ from dask_dml._jobs.pickling import RANDOM_STATE_KEY
 from dask_dml._jobs.replicas import Replicas, compute_changes
 from dask_dml._runtime.fit_identity import get_warm_start, identify_fit
 from dask_dml._storage.models.persistence import load_model, save
-from dask_dml._storage.remote_access import list_secrets
 from dask_dml._storage.zarr.archive import is_archive
 from dask_dml._storage.zarr.commit import FileRevision
 from dask_dml._storage.zarr.job_folder import (
@@ -74,6 +73,7 @@ from dask_dml._storage.zarr.overwrite import SYSTEM_FILE, check_outside_stores
 from dask_dml._utils.config import resolve_path
 from dask_dml._utils.csv_text import describe_escapes, format_csv
 from dask_dml._utils.job_statuses import CANCELLED, FAILED, FINISHED, RUNNING
+from dask_dml._utils.remote_access import list_secrets
 from dask_dml._utils.threads import repeating
 from dask_dml._utils.version import __version__
 from dask_dml.errors import IncompatibleError, StoreError, StoreExistsError, StoreVersionError

@@ -7,6 +7,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 import dask.system
 import psutil
@@ -65,26 +66,42 @@ def _address_limit_bytes() -> int:
     return sys.maxsize if limit_bytes == psutil.RLIM_INFINITY else int(limit_bytes)
 
 
+class _CgroupFiles(NamedTuple):
+    """Where a version of cgroups tells the memory of a group."""
+
+    controller: str  # its name in /proc/self/cgroup, and its folder
+    limit: str
+    usage: str
+    inactive: str  # the entry of memory.stat for the page cache that the kernel can reclaim
+
+
+_CGROUP_VERSIONS = (
+    _CgroupFiles("", "memory.max", "memory.current", "inactive_file"),
+    _CgroupFiles("memory", "memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file"),
+)
+
+
 def _iter_cgroup_memory(root: Path) -> Iterator[tuple[int, int]]:
-    """Yield the memory limit and usage of each cgroup (v2) that contains this process."""
-    for group in _iter_cgroup_folders(root):
-        with suppress(OSError, ValueError):  # The file is missing, or the limit is "max".
-            limit_bytes = int((group / "memory.max").read_text(encoding="ascii"))
-            used_bytes = int((group / "memory.current").read_text(encoding="ascii"))
-            lines = (group / "memory.stat").read_text(encoding="ascii").splitlines()
-            counters = dict(line.split(maxsplit=1) for line in lines)
-            # The kernel reclaims inactive page cache on demand, so it does not count as used.
-            cached_bytes = int(counters["inactive_file"])
-            yield limit_bytes, used_bytes - cached_bytes
+    """Yield the memory limit and usage of each cgroup that contains this process."""
+    for files in _CGROUP_VERSIONS:
+        for group in _iter_cgroup_folders(root, files.controller):
+            with suppress(OSError, ValueError):  # The file is missing, or the limit is "max".
+                limit_bytes = int((group / files.limit).read_text(encoding="ascii"))
+                used_bytes = int((group / files.usage).read_text(encoding="ascii"))
+                lines = (group / "memory.stat").read_text(encoding="ascii").splitlines()
+                counters = dict(line.split(maxsplit=1) for line in lines)
+                yield limit_bytes, used_bytes - int(counters.get(files.inactive, 0))
 
 
-def _iter_cgroup_folders(root: Path) -> Iterator[Path]:
+def _iter_cgroup_folders(root: Path, controller: str) -> Iterator[Path]:
     """Yield the folder of this process's cgroup, and those of its ancestors."""
-    top = root / "sys/fs/cgroup"
+    top = root / "sys/fs/cgroup" / controller
     group_path = "/"
-    with suppress(OSError):  # This file exists only on Linux, and ends in "0::/path/of/group".
-        membership = (root / "proc/self/cgroup").read_text(encoding="utf-8")
-        group_path = membership.rpartition("::")[2].strip()
+    with suppress(OSError):  # Only Linux has this file, with lines such as "4:memory:/of/group".
+        for line in (root / "proc/self/cgroup").read_text(encoding="utf-8").splitlines():
+            _, controllers, path = line.split(":", maxsplit=2)
+            if controller in controllers.split(","):
+                group_path = path
     folder = top / group_path.lstrip("/")
     # The limits of all ancestor cgroups apply too. We include the root cgroup, `top`, because
     # inside a container the root holds the container's own limit.

@@ -221,10 +221,17 @@ class TreeEstimator(RunParameters, Estimator):
                                       feature_names=list(X.columns))
             shap.plots.beeswarm(values)
         """
+        return self._explain_output(X, output=None)
+
+    def _explain_output(self, X: Any, output: int | None) -> Any:
+        """Like `shap_values`, for one of the raw predictions, or for all."""
         self._check_whole("explain predictions")
-        n_outputs = len(self._ensemble.baseline)
-        shape = (self.n_features_in_,) if n_outputs == 1 else (self.n_features_in_, n_outputs)
-        return self._map_rows(partial(_explain, self._ensemble, shape), X, np.float64, shape)
+        outputs = (
+            range(len(self._ensemble.baseline)) if output is None else range(output, output + 1)
+        )
+        shape = (self.n_features_in_,) if len(outputs) == 1 else (self.n_features_in_, len(outputs))
+        explain = partial(_explain, self._ensemble, outputs, shape)
+        return self._map_rows(explain, X, np.float64, shape)
 
     def _state(self) -> dict[str, Any]:
         state = super()._state()
@@ -786,5 +793,5 @@ def _predict_labels(loss: Loss, classes: NDArray[Any], raw_predictions: Array) -
     return np.asarray(classes[loss.inverse_link(raw_predictions).argmax(axis=1)])
 
 
-def _explain(ensemble: Ensemble, shape: tuple[int, ...], X: BlockMatrix) -> Array:
-    return compute_shap_values(ensemble, X).reshape(X.shape[0], *shape)
+def _explain(ensemble: Ensemble, outputs: range, shape: tuple[int, ...], X: BlockMatrix) -> Array:
+    return compute_shap_values(ensemble, X, outputs).reshape(X.shape[0], *shape)

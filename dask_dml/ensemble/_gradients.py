@@ -107,9 +107,13 @@ class BoostingSums(Payload):
 
     def _copy(self, scores: object = None) -> Self:
         """Return arrays that the kernels accept. Received ones may be read-only or unaligned."""
-        arrays = self.loss, self.weight, self.gradient_stats, self.magnitudes
-        loss, weight, gradient_stats, magnitudes = (array.copy() for array in arrays)
-        return type(self)(loss, weight, gradient_stats, magnitudes, scores)
+        return type(self)(
+            loss=self.loss.copy(),
+            weight=self.weight.copy(),
+            gradient_stats=self.gradient_stats.copy(),
+            magnitudes=self.magnitudes.copy(),
+            scores=scores,
+        )
 
     @property
     def means(self) -> Array:

@@ -53,8 +53,8 @@ def compute_expected_value(ensemble: Ensemble) -> Array:
     return expected
 
 
-def compute_shap_values(ensemble: Ensemble, X: BlockMatrix) -> Array:
-    """Return each feature's contribution to the raw predictions, shape (n, p, K).
+def compute_shap_values(ensemble: Ensemble, X: BlockMatrix, outputs: range) -> Array:
+    """Return each feature's contribution to K consecutive raw predictions, shape (n, p, K).
 
     These are the TreeSHAP values of Lundberg et al., computed here by Gauss-Legendre quadrature.
 
@@ -79,12 +79,21 @@ def compute_shap_values(ensemble: Ensemble, X: BlockMatrix) -> Array:
     n_points = math.ceil(n_needed / _kernels.LANES) * _kernels.LANES  # whole SIMD vectors
     points = _make_quadrature(n_points)
 
-    shap_values = np.zeros((X.shape[0], len(binner.columns), len(ensemble.baseline)))
+    shap_values = np.zeros((X.shape[0], len(binner.columns), len(outputs)))
     bins = binner.layout.densify(binner(X))
     arrays = trees.kernel_arrays
     # The kernel takes one output and eight points at a time.
     for k, values in enumerate(arrays.values.T):
-        one_output = arrays._replace(values=values[:, None].copy(), outputs=arrays.outputs + k)
+        positions = arrays.outputs + (k - outputs.start)
+        is_wanted = (positions >= 0) & (positions < len(outputs))
+        if not is_wanted.any():
+            continue
+        one_output = arrays._replace(
+            roots=arrays.roots[is_wanted],
+            ends=arrays.ends[is_wanted],
+            outputs=positions[is_wanted],
+            values=values[:, None].copy(),
+        )
         for span in batch_slices(n_points, _kernels.LANES):
             batch = np.ascontiguousarray(points[:, span])
             _kernels.add_shap_values(
@@ -97,7 +106,7 @@ def compute_shap_values(ensemble: Ensemble, X: BlockMatrix) -> Array:
             )
 
     # The binner reorders the features, and drops those that cannot be split.
-    by_column = np.zeros((X.shape[0], binner.n_features, len(ensemble.baseline)))
+    by_column = np.zeros((X.shape[0], binner.n_features, len(outputs)))
     by_column[:, binner.columns] = shap_values
     return by_column
 

@@ -177,7 +177,7 @@ class Explainer:
         """Trace the features back to ``columns``; raise as `shap_values` does."""
         last = steps.last
         labels = [] if steps.outputs.classes is None else steps.outputs.classes.tolist()
-        if not (hasattr(last, "shap_values") or _is_linear(last, n_classes=len(labels))):
+        if not (hasattr(last, "_explain_output") or _is_linear(last, n_classes=len(labels))):
             raise IncompatibleError(
                 "shap_values explains this package's trees and linear models of one target, found "
                 f"{type(last).__name__}: use permutation_importance, or the shap package"
@@ -199,7 +199,7 @@ class Explainer:
     @property
     def is_linear(self) -> bool:
         """Whether the model is linear, as opposed to trees."""
-        return not hasattr(self.steps.last, "shap_values")
+        return not hasattr(self.steps.last, "_explain_output")
 
     def explain_rows(self, rows: Rows) -> Any:
         """Return a table of the contributions and the base value, lazily if the rows are lazy."""
@@ -233,7 +233,7 @@ class Explainer:
             values = as_dense(as_csr(features, np.float64) @ weights)
             base_value = np.ravel(last.intercept_).take(self.output, mode="clip")
         else:
-            by_feature = np.atleast_3d(last.shap_values(encoded))[:, :, self.output]
+            by_feature = last._explain_output(encoded, self.output)
             values = by_feature @ self.shares
             base_value = np.ravel(last.expected_value_)[self.output]
         values[:, -1] += base_value

@@ -367,7 +367,8 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         if not hasattr(self, "feature_names_in_") and hasattr(table, "columns"):
             table = self._name_by_position(table)
         check = BatchCheck(self._schema, self.on_mismatch, is_partial(self))
-        if notations := get_notations(X):
+        table, notations = self._encoder.respell(table, get_notations(X))
+        if notations:
             # X was read from files. Correct any columns that were parsed differently in training.
             table, check = reconcile(table, notations, self._encoder, check)
         lengths = known_lengths(X) or get_lengths(X)

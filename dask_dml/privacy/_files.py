@@ -9,14 +9,18 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Sequence
+from contextlib import closing
 from pathlib import Path
 
 import pandas as pd
 from dask.delayed import Delayed, delayed
 
+from dask_dml._partitions.blocks.cache.store import CacheSettings
 from dask_dml._partitions.collections.file_parts import CsvPart, File, FilePartition, ParquetPart
-from dask_dml._partitions.collections.partition_size import check_parts_fit
 from dask_dml._tables.readers import csv
+from dask_dml._tables.readers.csv_stream import open_csv
+from dask_dml._tables.readers.decoded_parts import DecodedParts
+from dask_dml._tables.readers.dialect import Sniffer
 from dask_dml._tables.readers.file_schema import VERBATIM, CsvOptions
 from dask_dml._tables.readers.listing import list_files
 from dask_dml._tables.readers.parquet import read_stored
@@ -40,8 +44,9 @@ def open_partitions(paths: Sequence[str], names: Sequence[str]) -> list[Delayed]
     else:
         parts = [part for footer in read_footers(files) for part in footer.parts]
     read = _read_csv if kind == "csv" else _read_parquet
-    check_parts_fit(parts, names)
-    return [delayed(read, pure=False)(part, names) for part in parts]
+    # Private rows are not copied to the disk.
+    cache = DecodedParts(CacheSettings.from_config(is_shared=False)._replace(limit_bytes=0))
+    return [delayed(read, pure=False)(part, names, cache) for part in parts]
 
 
 def identify_version(paths: Sequence[str]) -> str | None:
@@ -78,23 +83,26 @@ def _resolve_location(file: File) -> str | Path:
 
 def _split_csv(files: Sequence[File]) -> list[CsvPart]:
     """Split CSV files into parts at row boundaries, without inferring any column's type."""
-    options = CsvOptions(encoding="utf-8")
+    # Only the first line has a say in the dialect.
+    options = CsvOptions(encoding="utf-8", header=True, quotechar='"', max_sniffed_rows=1)
     parts = []
-    for file in files:
-        with csv.open_csv(file) as raw:
-            scanned = csv.scan_file(csv.read_head(file, raw, options), raw, options, columns=())
-            parts += [part for part, _ in scanned]
+    with closing(Sniffer(options)) as sniffer:
+        for file in files:
+            with open_csv(file) as raw:
+                whole = csv.read_head(file, raw, sniffer, options)
+                parts += [part for part, _ in csv.scan_file(whole, raw, options)]
     return parts
 
 
-def _read_csv(part: CsvPart, names: Sequence[str]) -> pd.DataFrame:
+def _read_csv(part: CsvPart, names: Sequence[str], cache: DecodedParts) -> pd.DataFrame:
     present = [name for name in names if name in part.names or name in part.file.folders]
-    return csv.read_csv(FilePartition((part,)), present, dict.fromkeys(present, VERBATIM), attrs={})
+    types = dict.fromkeys(present, VERBATIM)
+    return csv.read_csv(FilePartition((part,)), present, types, attrs={}, cache=cache)
 
 
-def _read_parquet(part: ParquetPart, names: Sequence[str]) -> pd.DataFrame:
+def _read_parquet(part: ParquetPart, names: Sequence[str], cache: DecodedParts) -> pd.DataFrame:
     file = part.file
-    rows = read_stored(part, names)
+    rows = read_stored(part, names, cache)
     columns = {name: pd.arrays.ArrowExtensionArray(values) for name, values in rows.columns.items()}
     frame = pd.DataFrame(columns, pd.RangeIndex(len(rows.labels)))
     # Folder names such as "year=2024" give constant columns.

@@ -40,6 +40,13 @@ class TestIngest:
         frame[300:].to_csv(tmp_path / "part-2.csv", index=False)
         return tmp_path
 
+    def test_a_file_without_a_header_names_the_options_that_read_it(self, tmp_path):
+        (tmp_path / "a.csv").write_text("1.5;2\n2.5;3\n4.5;2\n")
+        arguments = "ingest", tmp_path / "a.csv", tmp_path / "out.zarr"
+        assert "--no-header" in call(*arguments, status=1).output
+        found = call_json(*arguments, "--no-header", "--names", "km, size")
+        assert (found["feature_names"], found["n_rows"]) == (["km", "size"], 3)
+
     @pytest.mark.slow
     def test_all_options(self, csv, data):
         found = call_json(

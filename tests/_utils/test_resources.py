@@ -35,6 +35,12 @@ CONTAINERS = {
     "limited above": {"proc/self/cgroup": "0::/pod/worker\n"}
     | limited("sys/fs/cgroup/pod/worker", "max", GB // 4)
     | limited("sys/fs/cgroup/pod", GB, GB // 4),
+    "version 1, as under Slurm": {
+        "proc/self/cgroup": "5:cpu,cpuacct:/\n4:memory:/slurm/job_7/step_0\n0::/\n",
+        "sys/fs/cgroup/memory/slurm/job_7/memory.limit_in_bytes": f"{GB}\n",
+        "sys/fs/cgroup/memory/slurm/job_7/memory.usage_in_bytes": f"{GB // 2}\n",
+        "sys/fs/cgroup/memory/slurm/job_7/memory.stat": f"total_inactive_file {GB // 4}\n",
+    },
 }
 
 

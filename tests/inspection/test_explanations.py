@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import tracemalloc
+
 import dask.array as da
 import dask.dataframe as dd
 import numpy as np
@@ -232,3 +234,16 @@ def test_a_linear_model_needs_a_background_for_a_single_row():
     with pytest.raises(dml.errors.DataError, match="pass the training set as background"):
         shap_values(model, table[:1])
     assert shap_values(model, table[:1], background=table)["rooms"].item() == pytest.approx(-20)
+
+
+def test_the_values_of_one_class_take_no_memory_for_the_others():
+    rows = np.random.default_rng(0).normal(size=(4_000, 20))
+    model = HistGradientBoostingClassifier(max_iter=1, max_leaf_nodes=2)
+    model.fit(rows[:1_000], np.arange(1_000) % 50)
+    expected = model.shap_values(rows[:5])[:, :, 3]
+    tracemalloc.start()
+    values = shap_values(model, rows, target_class=3)
+    _, peak_bytes = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert peak_bytes < 20 * rows.nbytes
+    np.testing.assert_allclose(values.iloc[:5, :-1], expected)

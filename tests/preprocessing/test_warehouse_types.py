@@ -1,6 +1,9 @@
 """`TableVectorizer` and its exports, on embeddings, structs, bytes and decimals."""
 
+import warnings
 from decimal import Decimal
+from functools import reduce
+from unittest.mock import patch
 
 import dask
 import dask.dataframe as dd
@@ -151,3 +154,25 @@ def test_a_long_decimal_id_is_one_category_whatever_shares_its_partition(neighbo
     with dask.config.set({"dataframe.convert-string": False}):
         for X in (ids, dd.from_pandas(ids, npartitions=2)):
             assert_array_equal(np.asarray(steps.fit_transform(X)), np.eye(3)[[2, 1, 2, 0]])
+
+
+def test_a_deeply_nested_cell_takes_little_memory():
+    cell = reduce(lambda inner, _: [inner], range(1_000), [1])
+    table = pd.DataFrame({"size": np.arange(30.0), "payload": pd.Series([cell, *[[]] * 29])})
+    with patch("pyarrow.array", side_effect=pa.array) as convert, warnings.catch_warnings():
+        warnings.simplefilter("ignore")
+        names = TableVectorizer().fit(table).get_feature_names_out()
+    assert names.tolist() == ["size"]
+    # Arrow would take memory by the square of the depth.
+    assert not any(each is cell for call in convert.call_args_list for each in call.args[0])
+
+
+@pytest.mark.slow
+def test_an_export_is_checked_once_on_a_row_group_in_pieces(tmp_path, monkeypatch):
+    monkeypatch.setattr("dask_dml._partitions.collections.file_parts.PART_BYTES", 1_000)
+    table = pd.DataFrame({"size": np.arange(900.0)})
+    table.to_parquet(tmp_path / "a.parquet")
+    assert dml.read_frame(tmp_path / "a.parquet").npartitions > 1
+    model = make_pipeline(TableVectorizer(), Ridge()).fit(table, table["size"])
+    dml.export(model, tmp_path / "a.sql", dialect="duckdb", table="a", check=tmp_path / "a.parquet")
+    assert (tmp_path / "a.sql").exists()

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import lzma
 import math
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from functools import lru_cache
+from functools import lru_cache, partial
 from io import BytesIO
 from itertools import islice
 from pathlib import Path
 from statistics import fmean
-from typing import IO, Any, Generic, TypeVar
+from typing import IO, Any, Generic, NamedTuple, TypeVar
+from zipfile import BadZipFile
 
 import fsspec
 import numpy as np
@@ -24,7 +26,8 @@ from fsspec.spec import AbstractBufferedFile
 from fsspec.utils import infer_compression
 from numpy.typing import NDArray
 
-from dask_dml._utils.batches import group_neighbors
+from dask_dml._utils.batches import batch_slices, group_neighbors
+from dask_dml._utils.remote_access import RetryingAccess
 from dask_dml._utils.storage_requests import map_requests
 from dask_dml.errors import IngestError
 
@@ -32,6 +35,8 @@ T = TypeVar("T")
 
 # By default, row groups are combined into parts of at most this many decoded bytes.
 PART_BYTES = 64 * 2**20
+# A row group is split only if it is this many times as large as a part.
+_MAX_EXCESS = 1.5
 _OFFSET_BYTES = 8
 # Strings are measured on at most this many batches of rows, or about this much of a file.
 _MAX_SAMPLED_BATCHES = 256
@@ -43,6 +48,7 @@ _TRAILER_BYTES = 8
 _USUAL_COMPRESSION = 10
 # Arrow parses less than 2 GB of text at once.
 _MAX_CSV_ROWS = 2**31
+_DAMAGE = OSError, EOFError, ValueError, zlib.error, lzma.LZMAError, BadZipFile
 _ETAG_KEYS = ("ETag", "etag")
 _PHYSICAL_BYTES = {"BOOLEAN": 1, "INT32": 4, "FLOAT": 4}
 
@@ -70,6 +76,16 @@ class File:
     table_schema: pa.Schema | None = None
     deleted_rows: bytes = field(default=b"", repr=False)
     is_schema_only: bool = False
+    access: RetryingAccess | None = field(default=None, compare=False, repr=False)
+
+    def request(self, function: Callable[[], T]) -> T:
+        """Call a function that asks the filesystem, and wait if a remote one is throttled."""
+        return function() if self.access is None else self.access.call(function)
+
+    @property
+    def logged(self) -> list[str]:
+        """The columns for which a Delta log gives the value, whatever the file stores."""
+        return [] if self.table_schema is None else list(self.folders)
 
     @property
     def is_compressed(self) -> bool:
@@ -98,7 +114,7 @@ class File:
             return replace(self, size_bytes=status.st_size, version=str(status.st_mtime_ns))
         if listed.keys().isdisjoint(_ETAG_KEYS):
             filesystem.invalidate_cache()
-            listed = filesystem.info(self.path)
+            listed = self.request(partial(filesystem.info, self.path))
         version = next(filter(None, map(listed.get, (*_ETAG_KEYS, "mtime", "created"))), "")
         return replace(self, size_bytes=listed["size"] or 0, version=str(version).strip('"'))
 
@@ -136,15 +152,15 @@ class File:
         """Turn errors in reading or parsing the file into an IngestError that names it."""
         try:
             yield
-        except (pa.ArrowException, OSError, EOFError, ValueError) as error:
+        except (pa.ArrowException, *_DAMAGE) as error:
             if self.version:
                 self.check_unchanged()
             if isinstance(error, IngestError | MemoryError):
                 raise
             if isinstance(error, UnicodeDecodeError) or "invalid UTF8" in str(error):
                 raise IngestError(
-                    f"{self.url} cannot be read as UTF-8: name the encoding of its text, such as "
-                    "encoding='latin-1' for files of older programs"
+                    f"{self.url} cannot be read as text: name the "
+                    "encoding of its text, such as encoding='latin-1' for files of older programs"
                 ) from error
             raise IngestError(
                 f"{self.url} cannot be read, it may be cut off or malformed: "
@@ -153,7 +169,7 @@ class File:
 
     def _open_stream(self, read_ahead_bytes: int) -> Any:
         if not is_object_store(self.filesystem):
-            return self.filesystem.open(self.path)
+            return self.request(partial(self.filesystem.open, self.path))
         return _StoredObject(self, read_ahead_bytes)
 
     def decompress(self, stream: IO[bytes]) -> IO[bytes]:
@@ -175,15 +191,16 @@ class _StoredObject(AbstractBufferedFile):
         super().__init__(
             file.filesystem, file.path, block_size=read_ahead_bytes, size=file.size_bytes or None
         )
-        self._version = file.version
+        self._file = file
 
     def _fetch_range(self, start: int, end: int) -> bytes:
         is_footer = (
             start > max(self.size - _MAX_FOOTER_BYTES, 0) and end >= self.size - _TRAILER_BYTES
         )
-        if is_footer and self._version:
-            return _fetch_footer(self.fs, self.path, self._version, start, end)
-        return bytes(super()._fetch_range(start, end))
+        fetch = partial(super()._fetch_range, start, end)
+        if is_footer and self._file.version:
+            fetch = partial(_fetch_footer, self.fs, self.path, self._file.version, start, end)
+        return bytes(self._file.request(fetch))
 
 
 @lru_cache(maxsize=8)  # Each partition of a Parquet file needs its footer.
@@ -205,32 +222,53 @@ def is_object_store(filesystem: fsspec.AbstractFileSystem) -> bool:
     return bool(filesystem.async_impl) and "http" not in filesystem.protocol
 
 
+class Dialect(NamedTuple):
+    """How the fields of a CSV file are separated and quoted."""
+
+    sep: str
+    quote: str = '"'  # "" if nothing is quoted
+    is_quote_given: bool = False  # The user has then confirmed even unlikely quoted fields.
+    has_backslashes: bool = False  # whether those escape quotes, which otherwise are doubled
+    has_padding: bool = False  # whether spaces may come before an opening quote
+
+
 @dataclass(frozen=True)
 class CsvPart:
     """A byte range of a CSV file, along with the file's format and its column names in order.
 
     - ``names``: the column names. The last is empty if the rows have a trailing separator.
     - ``start``, ``end``: the part contains the lines that start between these byte offsets. An
-      ``end`` of None means the end of the file.
-    - ``is_seekable``: False if the file must be read from the beginning.
+      ``end`` of None means the end of the file. The offsets count decompressed and recoded bytes.
+    - ``has_bare_returns``: whether lines end in carriage returns, as on old Macs.
     - ``note``: the file's first line if it comes before the header, as a title does; otherwise "".
-    - ``n_rows``, ``scanned_bytes``: the number of rows and the size of their text, after a scan.
+    - ``totals``: the row of totals after this part, which is left out; otherwise "".
+    - ``n_rows``: the number of rows, after a scan.
     - ``first_label``: the first row's label in the table; see `plan_partitions`.
     - ``part_bytes``: how much of the file's text a partition should have, if the user has chosen.
     """
 
     file: File
-    sep: str
+    dialect: Dialect
     encoding: str
     names: tuple[str, ...]
     start: int
     end: int | None = None
-    is_seekable: bool = True
+    has_bare_returns: bool = False
     note: str = ""
+    totals: str = ""
     n_rows: int | None = None
-    scanned_bytes: int | None = None
     first_label: int = 0
     part_bytes: int | None = None
+
+    @property
+    def is_wide(self) -> bool:
+        """Whether the file has to be turned into UTF-8 before its rows can be found."""
+        return self.encoding.startswith(("utf-16", "utf-32"))
+
+    @property
+    def is_seekable(self) -> bool:
+        """Whether the offsets are those of the stored file."""
+        return not (self.is_wide or self.has_bare_returns or self.file.is_compressed)
 
     @property
     def max_rows(self) -> int:
@@ -238,12 +276,12 @@ class CsvPart:
         if self.n_rows is not None:
             return self.n_rows
         end = self.end or self.file.size_bytes
-        return end - self.start if end and self.is_seekable else _MAX_CSV_ROWS
+        return end - self.start if end else _MAX_CSV_ROWS
 
     @property
     def decoded_bytes(self) -> float:
-        """The size of the text. Without a scan, it is an estimate for the whole file."""
-        return self.file.text_bytes if self.scanned_bytes is None else self.scanned_bytes
+        """The size of the text, or infinity if that is unknown."""
+        return (self.end or self.file.size_bytes or math.inf) - self.start
 
     @property
     def columns(self) -> list[str]:
@@ -253,9 +291,10 @@ class CsvPart:
 
 @dataclass(frozen=True)
 class ParquetPart:
-    """Row groups of a file that are read together.
+    """Row groups of a file that are read together, or a piece of one large row group.
 
     - ``max_rows``: their number of rows, before deletions and filters.
+    - ``piece``, ``piece_rows``: the piece's number and the usual length of a piece, or else 0.
     - ``first_label``: the first row's label in the table; see `plan_partitions`.
     """
 
@@ -263,6 +302,8 @@ class ParquetPart:
     row_groups: tuple[int, ...]
     max_rows: int
     decoded_bytes: int
+    piece: int = 0
+    piece_rows: int = 0
     first_label: int = 0
 
 
@@ -274,6 +315,12 @@ class FilePartition(Generic[Part]):
     """What one task reads: a part of a large file, or any number of small files."""
 
     parts: tuple[Part, ...]
+
+    @property
+    def decoded_bytes(self) -> float:
+        """The size of all parts. Of a file of unknown size, an ordinary part is assumed."""
+        sizes_bytes = (part.decoded_bytes for part in self.parts)
+        return sum(PART_BYTES if math.isinf(each) else each for each in sizes_bytes)
 
     def fetch(self, request: Callable[[Part], T]) -> list[T]:
         """Call a function on all parts, at once if `map_files` would."""
@@ -289,16 +336,29 @@ def split_file(
     group_bytes: NDArray[np.int64],
     part_bytes: int | None,
 ) -> list[ParquetPart]:
-    """Combine some row groups into at least one part, given the decoded size of every group."""
+    """Make at least one part of some row groups, given the decoded size of every group."""
+    max_bytes = part_bytes or PART_BYTES
     sizes_bytes = group_bytes[list(row_groups)].tolist()
+    parts = []
+    for span in group_neighbors(sizes_bytes, max_size=max_bytes):
+        n_rows = sum(metadata.row_group(group).num_rows for group in row_groups[span])
+        whole = ParquetPart(file, tuple(row_groups[span]), n_rows, sum(sizes_bytes[span]))
+        is_large = n_rows > 1 and whole.decoded_bytes > _MAX_EXCESS * max_bytes
+        parts += _split_row_group(whole, max_bytes) if is_large else [whole]
+    return parts
+
+
+def _split_row_group(whole: ParquetPart, max_bytes: int) -> list[ParquetPart]:
+    piece_rows = math.ceil(whole.max_rows / math.ceil(whole.decoded_bytes / max_bytes))
     return [
-        ParquetPart(
-            file,
-            row_groups=tuple(row_groups[span]),
-            max_rows=sum(metadata.row_group(group).num_rows for group in row_groups[span]),
-            decoded_bytes=sum(sizes_bytes[span]),
+        replace(
+            whole,
+            max_rows=rows.stop - rows.start,
+            decoded_bytes=whole.decoded_bytes * piece_rows // whole.max_rows,
+            piece=number,
+            piece_rows=piece_rows,
         )
-        for span in group_neighbors(sizes_bytes, max_size=part_bytes or PART_BYTES)
+        for number, rows in enumerate(batch_slices(whole.max_rows, piece_rows))
     ]
 
 

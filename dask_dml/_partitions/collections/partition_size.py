@@ -1,4 +1,4 @@
-"""Refuses files whose partitions cannot fit in a worker, before any worker dies of them.
+"""Refuses partitions of Dask's own readers that cannot fit in a worker, before one dies of them.
 
 Only the largest partition of each source is measured, from a Parquet footer or the start of a
 compressed file, so many files cost little more than one. The estimates are low on purpose. If a
@@ -18,16 +18,12 @@ import dask
 import pyarrow.parquet as pq
 from fsspec import AbstractFileSystem
 from fsspec.compression import compr
-from fsspec.utils import infer_compression
 
 from dask_dml._compat.distributed import fetch_workers
 from dask_dml._faults.client import cluster_client
 from dask_dml._faults.scope import record_large_input
 from dask_dml._partitions.collections.file_parts import (
-    CsvPart,
     File,
-    FilePartition,
-    ParquetPart,
     estimate_decoded_bytes,
     sample_text,
 )
@@ -50,13 +46,11 @@ _N_PROBES = 4
 _PROBE_BYTES = 2**16
 # Arrow's table and the DataFrame that is made from it exist at the same time.
 _PARQUET_COPIES = 2
-# Our CSV reader holds the bytes of a file, the decoded text and its UTF-8 form.
-_CSV_COPIES = 3
 # pandas parses text in pieces, and then joins them.
 _PARSED_COPIES = 2
 # The client may be unable to open what the workers can. A damaged file fails when it is read.
 _UNMEASURABLE = (OSError, zlib.error, IngestError)
-_SPLIT_TEXT = "Split it into files of at most 50 MB of text, or store it as uncompressed UTF-8"
+_USE_OUR_READER = "Open it with dask_dml.read_frame, which splits it"
 
 
 class _ReadEstimate(NamedTuple):
@@ -86,14 +80,6 @@ def check_frames_fit(*frames: dd.DataFrame | dd.Series) -> None:
         if _select_large(_measure_frame(frame)):
             (frozen,) = freeze_partitions(frame)
             _check(_measure_frame(frozen.simplify()))
-
-
-def check_parts_fit(
-    parts: Sequence[CsvPart] | Sequence[ParquetPart], columns: Collection[str]
-) -> None:
-    """Raise IngestError if a part of the files that we opened is too large for every worker."""
-    if _has_cluster():
-        _check(_measure_parts(parts, columns))
 
 
 def _has_cluster() -> bool:
@@ -146,34 +132,13 @@ def _fetch_enforced_limit_bytes() -> float:
 
 def _measure_frame(frame: dd.DataFrame | dd.Series) -> Iterator[_ReadEstimate]:
     """Yield a memory estimate for the largest partition of each set of files that a frame reads."""
-    from dask_dml._compat.dask_readers import CsvRead, ParquetRead, list_reads
+    from dask_dml._compat.dask_readers import ParquetRead, list_reads
 
     for read in list_reads(frame):
         if isinstance(read, ParquetRead):
             yield _measure_dask_parquet(read)
-        elif isinstance(read, CsvRead):
-            yield _measure_dask_csv(read)
         else:
-            ours = [each for each in read.parts if isinstance(each, FilePartition)]
-            yield from _measure_parts([part for each in ours for part in each.parts], read.columns)
-
-
-def _measure_parts(parts: Sequence[object], columns: Collection[str]) -> Iterator[_ReadEstimate]:
-    """Yield estimates for the largest Parquet part, and the largest unsplit CSV."""
-    parquet_parts = [part for part in parts if isinstance(part, ParquetPart)]
-    if parquet_parts:
-        largest = max(parquet_parts, key=lambda part: part.decoded_bytes)
-        if _PARQUET_COPIES * largest.decoded_bytes > _ORDINARY_READ_BYTES:
-            yield _measure_row_groups(largest.file, largest.row_groups, columns=columns)
-
-    unsplit = [part for part in parts if isinstance(part, CsvPart) and not part.is_seekable]
-    if unsplit:
-        whole = max(unsplit, key=lambda part: part.file.size_bytes)
-        file = whole.file
-        text_bytes = _estimate_text_bytes(
-            file.filesystem, file.path, infer_compression(file.path), file.size_bytes
-        )
-        yield _ReadEstimate(_CSV_COPIES * text_bytes, without_secrets(file.url), _SPLIT_TEXT)
+            yield _measure_dask_csv(read)
 
 
 # A fit asks several times. The reads include Dask's checksum of the files, so no entry gets stale.
@@ -201,7 +166,7 @@ def _measure_dask_csv(read: CsvRead) -> _ReadEstimate:
     return _ReadEstimate(
         peak_bytes=int(block_bytes + parsed_bytes),
         name=without_secrets(path),
-        remedy=_SPLIT_TEXT if read.compression else "Pass blocksize='24MB' to read_csv",
+        remedy=_USE_OUR_READER if read.compression else "Pass blocksize='24MB' to read_csv",
     )
 
 
@@ -249,17 +214,7 @@ def _measure_row_groups(
     if len(largest_piece) == 1:
         name = f"row group {largest_piece[0]} of {name}"
     peak_bytes = int(bytes_by_group[largest_piece].sum())
-    remedy = "Open it with dask_dml.read_frame, or pass split_row_groups=True to read_parquet"
-    has_large_group = bytes_by_group[largest_piece].max(initial=0) > _ORDINARY_READ_BYTES
-    if has_large_group:
-        n_rows = sum(reader.metadata.row_group(group).num_rows for group in largest_piece)
-        # Aim at row groups that take half the memory of an ordinary read.
-        advised_rows = max(n_rows * _ORDINARY_READ_BYTES // (2 * peak_bytes), 1)
-        remedy = (
-            "Select fewer columns, or write it with smaller row groups, as in to_parquet(..., "
-            f"row_group_size={advised_rows}), and open it with dask_dml.read_frame"
-        )
-    return _ReadEstimate(peak_bytes, name, remedy)
+    return _ReadEstimate(peak_bytes, name, _USE_OUR_READER)
 
 
 @lru_cache(maxsize=16)

@@ -1,8 +1,9 @@
-"""Keeps a process within its memory, by measuring it.
+"""Keeps a process within its memory.
 
 The `BufferManager` knows all that outlives a query, and evicts it while the process is above a
 *watermark*. Its `MemoryGate` limits the blocks in progress, whose temporary arrays take the memory
-between the watermark and a *ceiling*. Neither has any influence on a result.
+between the watermark and a *ceiling*. A read declares how much that is, and for other blocks it is
+measured. Neither has any influence on a result.
 """
 
 from __future__ import annotations
@@ -11,14 +12,14 @@ import math
 import os
 import threading
 import time
-from collections import defaultdict, deque
+from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import cache
 from itertools import accumulate
-from typing import Protocol
+from typing import Any, NamedTuple, Protocol
 from weakref import WeakKeyDictionary
 
 import psutil
@@ -36,16 +37,14 @@ _MIN_POLL_S = 0.01
 _MAX_POLL_S = 0.2
 # Between two polls, blocks take at most this many readings, since each costs a system call.
 _READINGS_PER_POLL = 5
+# A waiting thread looks this often, since memory can become free while no block ends.
+_RETRY_S = 0.05
 # The first block of a kind gets this much room. It may be unusually small, so the guess is not
 # dropped at once, but halved with each block that ends.
 _FIRST_GROWTH_BYTES = 2**29
-# The growth of this many blocks is remembered. That of the first may be due to imports.
-_N_GROWTHS = 4
-# If no block starts or ends for this long, those in progress may be waiting for the others.
-_STALL_S = 10.0
 
-# While a block has its turn, this changes its kind.
-_switch_kind: ContextVar[Callable[[Hashable], None] | None] = ContextVar("switch", default=None)
+# While a block has its turn, this has it pass the gate again, with changes to its `Need`.
+_requeue: ContextVar[Callable[..., None] | None] = ContextVar("requeue", default=None)
 
 
 class Evictable(Protocol):
@@ -100,92 +99,121 @@ class ProcessGauge:
         return self._base_bytes + math.ceil(grown_bytes / self._target)
 
 
+class Need(NamedTuple):
+    """What is known about the memory of a block before it starts."""
+
+    kind: Hashable  # Blocks of one kind should take similar memory.
+    min_bytes: float = 0.0
+    is_declared: bool = False  # Then nothing is guessed, and ``min_bytes`` is expected to suffice.
+
+
 @dataclass(eq=False, slots=True)
 class Turn:
     """A block in progress, and the memory of the process meanwhile."""
 
-    kind: Hashable
+    need: Need
     start_bytes: int
     peak_bytes: int
     n_sharing: int = 1  # the most blocks that were in progress at once
+    task: Hashable = None  # the key of the task that it is for, if any
+    # A read keeps its turn for the rest of its task, and this tells whether that has ended.
+    is_over: Callable[[], bool] | None = None
 
 
 class _BlockGrowth:
-    """How much memory the blocks of one kind take."""
+    """How much memory the blocks of one kind take. Small or slow blocks never lower that."""
 
     def __init__(self) -> None:
         self.measured_bytes = 0
-        self._guessed_bytes = _FIRST_GROWTH_BYTES
-        self._recent_bytes: deque[int] = deque(maxlen=_N_GROWTHS)
-
-    @property
-    def expected_bytes(self) -> int:
-        return max(self.measured_bytes, self._guessed_bytes)
+        self.guessed_bytes = _FIRST_GROWTH_BYTES
 
     def learn(self, turn: Turn) -> None:
-        self._guessed_bytes //= 2
+        self.guessed_bytes //= 2
         growth_bytes = (turn.peak_bytes - turn.start_bytes) // turn.n_sharing
-        # Others may have freed memory meanwhile, so only a lone block can lower the figure.
-        if turn.n_sharing == 1 or growth_bytes >= self.measured_bytes:
-            self._recent_bytes.append(growth_bytes)
-            self.measured_bytes = max(self._recent_bytes)
+        self.measured_bytes = max(growth_bytes, self.measured_bytes)
 
 
 class MemoryGate:
-    """Lets a block start only if all blocks in progress can grow as earlier ones did.
+    """Lets a block start only if it, and all blocks in progress, have the room that they need.
 
     Threads call `wait_for_turn`. Schedulers, which must not wait, use `count_fitting` and `start`.
     One thread may always work, whatever the schedulers run, since it may be a part of their tasks.
     """
 
-    def __init__(self, gauge: ProcessGauge, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, gauge: ProcessGauge) -> None:
         self._gauge = gauge
-        self._clock = clock
         self._changed = threading.Condition()
-        self._changed_s = clock()
         self._turns: set[Turn] = set()
         self._turns_of_threads: set[Turn] = set()
         self._growths: defaultdict[Hashable, _BlockGrowth] = defaultdict(_BlockGrowth)
 
-    def get_growth_bytes(self, kind: Hashable) -> int:
-        """Return the most memory that a recent block of a kind took, or 0 if none has ended."""
+    def forget_growths(self) -> None:
+        """Start to learn afresh, for other work."""
         with self._changed:
-            return self._growths[kind].measured_bytes
+            self._growths.clear()
 
-    def count_fitting(self, kinds: Iterable[Hashable]) -> int:
+    def get_known_bytes(self, need: Need) -> float:
+        """Return what a block is known to need, from its declaration or from earlier blocks."""
+        with self._changed:
+            return max(need.min_bytes, self._growths[need.kind].measured_bytes)
+
+    def _estimate_bytes(self, need: Need) -> float:
+        guessed_bytes = 0 if need.is_declared else self._growths[need.kind].guessed_bytes
+        return max(self.get_known_bytes(need), guessed_bytes)
+
+    def count_fitting(self, needs: Iterable[Need]) -> int:
         """Return how many of some further blocks there is room for, from the first on."""
         with self._changed:
+            self._end_forgotten_turns()
             room_bytes = self._gauge.ceiling_bytes - self._gauge.used_bytes
-            n_stalls = (self._clock() - self._changed_s) // _STALL_S
-            if self._turns and n_stalls:
-                room_bytes *= n_stalls  # In the end any block fits, which breaks a deadlock.
-            else:
-                room_bytes -= sum(self._growths[turn.kind].expected_bytes for turn in self._turns)
-            totals_bytes = accumulate(self._growths[kind].expected_bytes for kind in kinds)
+            room_bytes -= sum(self._estimate_bytes(turn.need) for turn in self._turns)
+            totals_bytes = accumulate(map(self._estimate_bytes, needs))
             return sum(total_bytes <= room_bytes for total_bytes in totals_bytes)
 
-    def start(self, kind: Hashable) -> Turn:
+    def _end_forgotten_turns(self) -> None:
+        for turn in [turn for turn in self._turns if turn.is_over and turn.is_over()]:
+            self.end(turn)
+
+    def start(self, need: Need, task: Hashable = None) -> Turn:
         """Start a block, whether or not there is room."""
         with self._changed:
             used_bytes = self._gauge.used_bytes
-            turn = Turn(kind, start_bytes=used_bytes, peak_bytes=used_bytes)
+            turn = Turn(need, start_bytes=used_bytes, peak_bytes=used_bytes, task=task)
             self._turns.add(turn)
-            self._changed_s = self._clock()
             return turn
 
     def wait_for_turn(
-        self, kind: Hashable, while_waiting: Callable[[], None], previous: Turn | None = None
+        self, need: Need, while_waiting: Callable[[], None], previous: Turn | None = None
     ) -> Turn:
         """End this thread's ``previous`` block, and start another once there is room."""
         with self._changed:
             # The thread keeps its place if it can, since it may still refer to its last block.
             self.end(previous)
-            while self._turns_of_threads and not self.count_fitting([kind]):
-                self._changed.wait(_MAX_POLL_S)
+            while self._turns_of_threads and not self.count_fitting([need]):
+                self._changed.wait(_RETRY_S)
                 while_waiting()
-            turn = self.start(kind)
+            turn = self.start(need)
             self._turns_of_threads.add(turn)
             return turn
+
+    def declare(self, task: Hashable, n_bytes: float, is_over: Callable[[], bool]) -> Need:
+        """Wait until there is room for a running task's read, and keep it until the task is over.
+
+        That replaces what was guessed for the task. One task that has declared may always work.
+        """
+        with self._changed:
+            own = next((turn for turn in self._turns if turn.task == task), None)
+            need = Need(own and own.need.kind, n_bytes, is_declared=True)
+            while not self.count_fitting([need]) and any(
+                turn is not own and (turn.is_over or turn in self._turns_of_threads)
+                for turn in self._turns
+            ):
+                if own is not None and own.is_over:  # Two tasks must not wait for each other.
+                    self.end(own)
+                self._changed.wait(_RETRY_S)
+            self.end(own)
+            self.start(need, task).is_over = is_over
+            return need
 
     def end(self, turn: Turn | None) -> None:
         """End a block if it is in progress, and learn from it."""
@@ -195,8 +223,8 @@ class MemoryGate:
             self.observe()
             self._turns.remove(turn)
             self._turns_of_threads.discard(turn)
-            self._growths[turn.kind].learn(turn)
-            self._changed_s = self._clock()
+            if turn.need.kind is not None:
+                self._growths[turn.need.kind].learn(turn)
             self._changed.notify_all()
 
     def observe(self) -> None:
@@ -228,7 +256,7 @@ class BufferManager:
         self.entries.pop(entry, None)
         self.entries[entry] = None
 
-    def is_full(self, needed_bytes: int = 0) -> bool:
+    def is_full(self, needed_bytes: float = 0) -> bool:
         """Whether the process is above the watermark, or too near the ceiling for a block."""
         gauge = self.gauge
         return gauge.used_bytes > min(gauge.watermark_bytes, gauge.ceiling_bytes - needed_bytes)
@@ -237,7 +265,7 @@ class BufferManager:
         """Whether the manager is at work, and the process is below the ceiling that it allows."""
         return self._n_users > 0 and self.gauge.used_bytes <= self.gauge.ceiling_bytes
 
-    def make_room(self, needed_bytes: int = 0) -> None:
+    def make_room(self, needed_bytes: float = 0) -> None:
         """Evict entries while the process `is_full`."""
         if not self.is_full(needed_bytes):
             return
@@ -261,30 +289,35 @@ class BufferManager:
 
     @contextmanager
     def take_turn(
-        self, kind: Hashable, while_waiting: Callable[[], None] = lambda: None
+        self, kind: Hashable, while_waiting: Callable[[], None] = lambda: None, **declared: Any
     ) -> Iterator[Callable[[], None]]:
         """Wait at the gate for one block, and yield a function that waits for each further one.
 
         Blocks of the same ``kind`` should take similar memory. ``while_waiting`` may raise an
-        exception to give up. Work that a block starts itself is part of its turn.
+        exception to give up, and ``declared`` has the other fields of `Need`. Work that a block
+        starts itself is part of its turn.
         """
-        if _switch_kind.get() is not None:
+        if _requeue.get() is not None:
             yield self.make_room
             return
         turn: Turn | None = None
         thread = threading.current_thread()
 
-        def begin_block(kind: Hashable = kind) -> None:
+        def begin_block(need: Need | None = None) -> None:
             nonlocal turn
-            turn = self.gate.wait_for_turn(kind, while_waiting, previous=turn)
-            self.make_room(self.gate.get_growth_bytes(kind))
+            turn = self.gate.wait_for_turn(
+                need or Need(kind, **declared), while_waiting, previous=turn
+            )
+            self.make_room(self.gate.get_known_bytes(turn.need))
             turn.start_bytes = min(turn.start_bytes, self.gauge.used_bytes)
 
-        def switch_kind(other: Hashable) -> None:
-            if turn is not None and turn.kind != other and threading.current_thread() is thread:
-                begin_block(other)
+        def requeue(**changes: Any) -> None:
+            if turn is not None and threading.current_thread() is thread:
+                need = turn.need._replace(**changes)
+                if need != turn.need:
+                    begin_block(need)
 
-        with self.watching(), set_within(_switch_kind, switch_kind):
+        with self.watching(), set_within(_requeue, requeue):
             try:
                 begin_block()
                 yield begin_block
@@ -297,7 +330,7 @@ class BufferManager:
         with self._starting:
             if not self._n_users:
                 self.gauge.reset()
-                self.gate = MemoryGate(self.gauge)
+                self.gate.forget_growths()
                 self._stopped = threading.Event()
                 self._watcher = threading.Thread(
                     target=self._watch, args=[self._stopped], name="dml-memory", daemon=True
@@ -321,10 +354,11 @@ class BufferManager:
                 self.make_room()
 
 
-def requeue_as(kind: Hashable) -> None:
-    """Pass the gate again, because this thread's block turns out to be of a costlier kind."""
-    if (switch_kind := _switch_kind.get()) is not None:
-        switch_kind(kind)
+def requeue(**changes: Any) -> bool:
+    """Pass the gate again with changes to the `Need` of this thread's block, if it has a turn."""
+    if (pass_again := _requeue.get()) is not None:
+        pass_again(**changes)
+    return pass_again is not None
 
 
 def reclaim_memory(needed_bytes: int) -> int:

@@ -5,36 +5,60 @@ By itself, Dask starts a task on every thread, and pauses a worker only once its
 A task that has to wait stays in Dask's queue rather than in a thread, so its inputs can be spilled,
 and the tasks that consume a partition overtake those that would read another. No graph is changed.
 
+A task that reads files says what it needs once it runs; see `declaring_memory`. What other tasks
+need is learned, starting from the size of their inputs.
+
 Only our own tasks are gated. Those of others may need no memory, or may wait for each other.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
-from contextlib import AbstractContextManager, ExitStack
+import asyncio
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from functools import partial
 from typing import Any
 
 import dask
 from dask.typing import Key
 from dask.utils import key_split
-from distributed import Status, Worker, WorkerPlugin
+from distributed import Status, Worker, WorkerPlugin, get_worker
 from tornado.ioloop import PeriodicCallback
 
 from dask_dml._compat.dask_callbacks import passing_callback
 from dask_dml._compat.distributed import (
     admitting_tasks,
+    count_input_bytes,
+    count_spillable_bytes,
     get_executing_keys,
+    get_task_key,
     hiding_failures,
     hiding_leak_warnings,
+    in_loop,
+    is_executing,
+    spill_results,
     start_ready_tasks,
 )
 from dask_dml._compat.stdlib import ordering_catchers
+from dask_dml._faults.client import is_in_task
 from dask_dml._faults.task_keys import AnnotatedTask, is_fit_task, is_supervised
-from dask_dml._partitions.memory.buffer_manager import BufferManager, Turn, get_buffer_manager
+from dask_dml._partitions.memory.buffer_manager import (
+    BufferManager,
+    Need,
+    Turn,
+    get_buffer_manager,
+    requeue,
+)
 from dask_dml._utils.resources import n_cores, release_arrow_memory
 
 # A worker asks again at this interval, since memory can become free while no task ends.
 _RETRY_MS = 200
+# A task without inputs may be a user's function that reads anything, so it gets at least this.
+_SOURCE_BYTES = 2**28
+# Any other task gets at least so many times the size of its inputs.
+_INPUT_FACTOR = 2
+# Fewer of Dask's results are not worth spilling.
+_MIN_SPILLED_BYTES = 2**24
 # The entry that we add to the state of Dask's local scheduler.
 _STATE_ENTRY = "dml-gate"
 # The call that has sent the task raises these errors, so a worker's log would only repeat them.
@@ -53,16 +77,15 @@ class _TaskTurns:
     def is_idle(self) -> bool:
         return not self._turns
 
-    def count_admitted(self, keys: Sequence[Key]) -> int:
-        """Return how many of some tasks may start, from the first on."""
+    def count_fitting(self, needs: Sequence[Need]) -> int:
+        """Return for how many of some tasks there is room, from the first on."""
         if self._watching is None:
             self._watching = ExitStack()
             self._watching.enter_context(self._manager.watching())
-        n_fitting = self._manager.gate.count_fitting(map(_kind_of, keys))
-        return n_fitting if self._turns else max(n_fitting, 1)
+        return self._manager.gate.count_fitting(needs)
 
-    def start(self, key: Key) -> None:
-        self._turns[key] = self._manager.gate.start(_kind_of(key))
+    def start(self, key: Key, need: Need) -> None:
+        self._turns[key] = self._manager.gate.start(need, key)
 
     def end_all_but(self, running: Collection[Key]) -> None:
         for key in self._turns.keys() - running:
@@ -76,11 +99,42 @@ class _TaskTurns:
             self._watching = None
 
 
-def _kind_of(key: Key) -> str:
-    """Return the name of a chunk's collection, or else the key without its unique part."""
-    if isinstance(key, tuple) and len(key) > 1 and isinstance(key[1], int):
-        return str(key[0])
-    return str(key_split(key))
+def _describe_need(key: Key, input_bytes: int | None) -> Need:
+    """The kind of a task is the name of its collection, or else its key without the unique part."""
+    is_chunk = isinstance(key, tuple) and len(key) > 1 and isinstance(key[1], int)
+    kind = str(key[0] if is_chunk else key_split(key))  # type: ignore[index]
+    return Need(kind, _SOURCE_BYTES if input_bytes is None else _INPUT_FACTOR * input_bytes)
+
+
+@contextmanager
+def declaring_memory(n_bytes: float) -> Iterator[None]:
+    """Wait until this process has room for a read, and for the work on its rows that follows it.
+
+    On a worker, the room is kept until the task ends, whoever has sent it.
+    """
+    manager = get_buffer_manager()
+    key = get_task_key()
+    if requeue(min_bytes=n_bytes, is_declared=True) or not n_bytes:
+        yield
+    elif key is None or not is_in_task():
+        with manager.take_turn(None, min_bytes=n_bytes, is_declared=True):
+            yield
+    else:
+        worker = get_worker()
+        need = manager.gate.declare(key, n_bytes, is_over=lambda: not is_executing(worker, key))
+        needed_bytes = manager.gate.get_known_bytes(need)
+        manager.make_room(needed_bytes)
+        if _should_spill(worker, needed_bytes):
+            in_loop(
+                worker, spill_results(worker, partial(_should_spill, worker, needed_bytes))
+            ).result()
+        yield
+
+
+def _should_spill(worker: Worker, needed_bytes: float) -> bool:
+    gauge = get_buffer_manager(worker).gauge
+    has_results = count_spillable_bytes(worker) > _MIN_SPILLED_BYTES
+    return has_results and gauge.measure() + needed_bytes > gauge.ceiling_bytes
 
 
 def _is_gated(task: AnnotatedTask) -> bool:
@@ -99,6 +153,7 @@ class WorkerGate(WorkerPlugin):
         manager = get_buffer_manager(worker)
         self._turns = _TaskTurns(manager)
         self._was_asked = False
+        self._freeing: asyncio.Task[None] | None = None
         self._resources = ExitStack()
         self._resources.callback(self._turns.close)
         self._resources.enter_context(admitting_tasks(worker, self._admit, _is_gated))
@@ -118,10 +173,31 @@ class WorkerGate(WorkerPlugin):
         if key is None:
             return True
         self._was_asked = True
-        if not self._turns.count_admitted([key]):
-            return False
-        self._turns.start(key)
-        return True
+        need = _describe_need(key, count_input_bytes(self._worker, key))
+        is_admitted = self._turns.count_fitting([need]) or (
+            self._turns.is_idle and self._has_freed_memory(need)
+        )
+        if is_admitted:
+            self._freeing = None
+            self._turns.start(key, need)
+        return bool(is_admitted)
+
+    def _has_freed_memory(self, need: Need) -> bool:
+        """Whether a lone task may start although it does not fit. If not, start freeing memory."""
+        worker = self._worker
+        manager = get_buffer_manager(worker)
+        needed_bytes = manager.gate.get_known_bytes(need)
+        should_spill = partial(_should_spill, worker, needed_bytes)
+
+        async def free_memory() -> None:
+            await asyncio.to_thread(manager.make_room, needed_bytes)
+            await spill_results(worker, should_spill)
+
+        can_evict = bool(manager.entries) and manager.is_full(needed_bytes)
+        if self._freeing is None and (can_evict or should_spill()):
+            self._freeing = asyncio.create_task(free_memory())
+            self._freeing.add_done_callback(lambda _: start_ready_tasks(worker))
+        return self._freeing is None or self._freeing.done()
 
     def _retry(self) -> None:
         if self._worker.status == Status.paused:  # Arrow frees memory only while it is being used.
@@ -141,6 +217,9 @@ class _LocalGate:
         self._n_threads = dask.config.get("num_workers", None) or n_cores()
         self._held: list[Key] = []
 
+    def describe_need(self, key: Key) -> Need:
+        return _describe_need(key, 0 if self._state["dependencies"].get(key) else None)
+
     def hold_back(self) -> None:
         """Move the ready tasks for which there is no room among the waiting ones."""
         ready = self._state["ready"]  # a stack
@@ -153,7 +232,8 @@ class _LocalGate:
 
         n_free_threads = max(self._n_threads - len(running), 1)
         next_keys = ready[-n_free_threads:][::-1]
-        n_admitted = self.turns.count_admitted(next_keys)
+        n_fitting = self.turns.count_fitting(list(map(self.describe_need, next_keys)))
+        n_admitted = max(n_fitting, self.turns.is_idle)
         if n_admitted < len(next_keys):
             self._held = ready[: len(ready) - n_admitted]
             del ready[: len(self._held)]
@@ -166,7 +246,8 @@ def _before_graph(_graph: object, state: dict[str, Any]) -> None:
 
 
 def _before_task(key: Key, _graph: object, state: dict[str, Any]) -> None:
-    state[_STATE_ENTRY].turns.start(key)
+    gate = state[_STATE_ENTRY]
+    gate.turns.start(key, gate.describe_need(key))
 
 
 def _after_task(_key: Key, _value: object, _graph: object, state: dict[str, Any], _id: int) -> None:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import reduce
 from operator import add
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
 # A fourth kind of column, beside those of `kind_of`.
 NESTED = "nested"
 _PYTHON_TYPES = (list, np.ndarray, dict, bytes)
+_CONTAINERS = (list, np.ndarray, dict, tuple, set)
 # Vectors are converted to float64 this many at a time.
 BATCH_ROWS = 1_024
 
@@ -35,10 +37,23 @@ def is_nested(column: Column) -> bool:
     return next(matches, False) and all(matches)
 
 
+def _is_flat(cell: object) -> bool:
+    """Whether a cell is no struct, and none of its items is a container."""
+    has_objects = isinstance(cell, list | tuple | set) or getattr(cell, "dtype", None) == np.object_
+    if not has_objects:
+        return not isinstance(cell, dict)
+    item_types = set(map(type, cast("Iterable[object]", cell)))
+    return not any(issubclass(item_type, _CONTAINERS) for item_type in item_types)
+
+
 def _as_number_lists(column: Column) -> pa.Array | None:
     """Convert a column to Arrow, or return None if it holds anything but lists of numbers."""
     import pyarrow as pa
 
+    # Arrow's memory would grow with the square of the depth of a nested Python object.
+    is_of_objects = getattr(column, "dtype", np.dtype(object)).type is np.object_
+    if is_of_objects and not all(map(_is_flat, column)):
+        return None
     with suppress(pa.ArrowException, OverflowError, TypeError):
         lists = pa.array(column, from_pandas=True)
         item = getattr(lists.type, "value_field", None)  # Only lists have one.

@@ -74,7 +74,7 @@ _BESIDE_UNITS = re.compile(rf"[\d\s.,'’+{_MINUS}-]")
 _KEPT = "-0-9eEinftyI"
 _AFTER_SIGN = re.compile(r"^([-+])\s+")
 _ISO_TIME = re.compile(
-    r"\d{4}-\d\d-\d\d([T ]\d\d:\d\d(:\d\d(\.\d+)?)?( ?(Z|UTC|[+-]\d\d(:?\d\d)?))?)?",
+    r"\d{4}-\d\d?-\d\d?([T ]\d\d?:\d\d(:\d\d(\.\d+)?)?( ?(Z|UTC|[+-]\d\d(:?\d\d)?))?)?",
     re.ASCII,
 )
 _OFFSET = re.compile(r":\d\d.*(Z|UTC|[+-]\d)")
@@ -114,8 +114,14 @@ _DIRECTIVES = {
     "%b": rf"(?:{_MONTHS})\.?",
     "%p": "[ap]m",
 }
-# What `strptime` would not take: a weekday, an ordinal's suffix, and a month's further letters.
-_SURPLUS = re.compile(rf"(?i)^{_WEEKDAYS},? |(?<=\d)(?:{_ORDINALS})|(?<=[a-z]{{3}})[a-z]*\.?")
+# Browsers write a comma before the time of day, and a narrow space before "PM".
+_BROWSER_GAPS = {r"\ \d\d?:": r",?\ \d\d?:", r"\ [ap]m": "[ \N{NARROW NO-BREAK SPACE}][ap]m"}
+_LONE_DIGIT = re.compile(r"(?<=[-T ])(?=\d(?:[-T :]|$))")
+# What `strptime` would not take: a weekday, an ordinal's suffix, a month's further letters, and
+# that comma.
+_SURPLUS = re.compile(
+    rf"(?i)^{_WEEKDAYS},? |(?<=\d)(?:{_ORDINALS})|(?<=[a-z]{{3}})[a-z]*\.?|,(?= \d\d?:)"
+)
 ISO = "ISO8601"
 # Every run of letters that the formats above allow, in any case.
 _FORMAT_WORDS = "|".join([
@@ -148,6 +154,8 @@ def _compile_time_formats(*forms: str) -> re.Pattern[str]:
     if forms == (ISO,):
         return _ISO_TIME
     alternatives = re.sub(r"%\w", translate, "|".join(map(re.escape, forms)))
+    for plain, as_browsers_write in _BROWSER_GAPS.items():
+        alternatives = alternatives.replace(plain, as_browsers_write)
     return re.compile(f"(?:{_WEEKDAYS},? )?(?:{alternatives})", re.ASCII | re.IGNORECASE)
 
 
@@ -622,7 +630,9 @@ def swap_day_and_month(form: str) -> str:
 def _try_time_format(text: str, form: str, first_year: int | None) -> datetime | None:
     with suppress(ValueError):  # raised for impossible dates, such as 2024-02-30
         if form == ISO:
-            return datetime.fromisoformat(text.replace(" UTC", "Z").replace(" Z", "Z"))
+            return datetime.fromisoformat(
+                _strip_time(text, ISO).replace(" UTC", "Z").replace(" Z", "Z")
+            )
         time = datetime.strptime(_strip_time(text, form), form)
         if "%y" not in form:
             return time
@@ -633,7 +643,9 @@ def _try_time_format(text: str, form: str, first_year: int | None) -> datetime |
 
 def _strip_time(text: str, form: str) -> str:
     """Shorten " Friday, August 14th, 2020" to "Aug 14, 2020", which its format can parse."""
-    return text.strip() if form == ISO else _SURPLUS.sub("", text.strip())
+    if form == ISO:
+        return _LONE_DIGIT.sub("0", text.strip())
+    return " ".join(_SURPLUS.sub("", text.strip()).split())
 
 
 def _factorize(text: pa.Array) -> tuple[NDArray[np.int32], list[str]]:

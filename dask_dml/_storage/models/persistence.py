@@ -427,10 +427,10 @@ def _read_stores(
 ) -> list[tuple[str, Encoded]]:
     """Return the name and the content of a store, or of each store in a list."""
     # Imported here because zarr is slow to import.
-    from dask_dml._storage.remote_access import options_of
     from dask_dml._storage.zarr.archive import open_model
     from dask_dml._storage.zarr.job_folder import locate_model
     from dask_dml._storage.zarr.saved_arrays import load_arrays
+    from dask_dml._utils.remote_access import options_of
 
     check_options(storage_options, store, "store")
     stores = store if isinstance(store, list | tuple) else [store]

@@ -44,7 +44,6 @@ from dask_dml._storage.parties.federated_dataset import (
     merge_tiny_chunks,
     require_features,
 )
-from dask_dml._storage.remote_access import options_of
 from dask_dml._storage.zarr.dataset import (
     Dataset,
     list_classes,
@@ -57,6 +56,7 @@ from dask_dml._storage.zarr.locations import resolve_location
 from dask_dml._utils.batches import chunk_edges, split_by_lengths
 from dask_dml._utils.objects import group_by, join_reprs, shorten_reprs
 from dask_dml._utils.party_names import NAME_SEPARATORS
+from dask_dml._utils.remote_access import options_of
 from dask_dml.errors import DataError, IncompatibleError
 
 if TYPE_CHECKING:

@@ -15,7 +15,6 @@ from typing import Any
 from zarr.buffer.cpu import Buffer
 from zarr.storage import MemoryStore, ZipStore
 
-from dask_dml._storage.remote_access import RetryingAccess, explain_access_errors
 from dask_dml._storage.zarr.commit import atomic_path
 from dask_dml._storage.zarr.job_folder import MODEL_FOLDER, STATUS_FILE
 from dask_dml._storage.zarr.locations import (
@@ -40,6 +39,7 @@ from dask_dml._storage.zarr.zip_members import (
     pack_folder,
 )
 from dask_dml._utils.paths import check_options, without_secrets
+from dask_dml._utils.remote_access import RetryingAccess, explain_access_errors
 from dask_dml._utils.storage_requests import open_filesystem
 from dask_dml.errors import StoreExistsError, StoreFormatError
 

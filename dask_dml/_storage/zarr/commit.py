@@ -26,7 +26,6 @@ from zarr.buffer import default_buffer_prototype
 from zarr.storage import FsspecStore
 
 from dask_dml._compat.zarr import sync
-from dask_dml._storage.remote_access import get_http_status, is_refused
 from dask_dml._storage.zarr.locations import (
     RemoteStore,
     StoreLocation,
@@ -36,6 +35,7 @@ from dask_dml._storage.zarr.locations import (
 from dask_dml._utils.atomic_files import drafting_file, read_file_revision, replace_file
 from dask_dml._utils.config import read_setting
 from dask_dml._utils.paths import as_local_path, check_folder
+from dask_dml._utils.remote_access import get_http_status, is_refused
 from dask_dml.errors import StoreError, StoreExistsError
 
 # The revision of an object that our credentials may upload but not look at.

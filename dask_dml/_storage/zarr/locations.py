@@ -29,10 +29,6 @@ from zarr.storage import FsspecStore, LocalStore, MemoryStore, StorePath, ZipSto
 
 from dask_dml._compat.zarr import sync
 from dask_dml._faults.interrupts import spare_workers
-from dask_dml._storage.remote_access import (
-    RetryingAccess,
-    is_refused,
-)
 from dask_dml._utils.paths import (
     LOCK_PAUSES_S,
     as_local_path,
@@ -40,6 +36,10 @@ from dask_dml._utils.paths import (
     is_locked,
     is_remote_url,
     without_secrets,
+)
+from dask_dml._utils.remote_access import (
+    RetryingAccess,
+    is_refused,
 )
 from dask_dml._utils.storage_requests import (
     map_requests,

@@ -87,6 +87,7 @@ _CODECS = re.compile("(bytes|vlen-utf8) (blosc )?crc32c")
 # Arrays with more chunks than this are rejected, since merely planning the reads would take
 # minutes.
 _MAX_CHUNKS = 10_000_000
+_MAX_CLAIMED_BYTES = 2**31  # of one chunk, which Blosc could not have compressed
 # For files below this size, a plain read is faster than memory mapping.
 _MAPPED_BYTES = 100_000
 _HALF_WRITTEN = "is half written: its writer was interrupted or is still running. Write it again"
@@ -206,6 +207,10 @@ def _open_arrays(
         n_chunks = math.prod(array.cdata_shape)
         if n_chunks > _MAX_CHUNKS:
             raise StoreFormatError(f"{damaged} has {n_chunks:,} chunks")
+        value_bytes = 1 if array.dtype.hasobject else array.dtype.itemsize
+        chunk_bytes = math.prod(array.chunks) * value_bytes
+        if _is_compressed(array) and chunk_bytes > _MAX_CLAIMED_BYTES:
+            raise StoreFormatError(f"{damaged} has chunks of {chunk_bytes:,} bytes")
         return array
 
     entries = [(manifest, name) for manifest in manifests for name, _ in manifest["arrays"].items()]
@@ -430,10 +435,14 @@ def read_chunk(
     return values[tuple(map(slice, region_shape(region)))]
 
 
+def _is_compressed(array: ZarrArray) -> bool:
+    return len(array.compressors) > 1  # Zarr counts the checksum as a compressor.
+
+
 def _decode(array: ZarrArray, encoded: memoryview, n_first: int | None) -> NDArray[Any]:
     """Verify and decompress one chunk. For numeric data, this is five times as fast as zarr."""
     content = _strip_checksum(encoded)
-    is_compressed = len(array.compressors) > 1  # Zarr counts the checksum as a compressor.
+    is_compressed = _is_compressed(array)
     decoded_bytes = _read_decompressed_size(content) if is_compressed else len(content)
 
     if array.dtype.kind == "T":

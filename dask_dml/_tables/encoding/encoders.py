@@ -58,6 +58,7 @@ from dask_dml._tables.encoding.words import name_scores, score_texts
 from dask_dml._utils.batches import batch_slices
 from dask_dml._utils.objects import index_by_value, join_reprs
 from dask_dml._utils.serialization import get_fields
+from dask_dml._utils.spelling import match_spellings
 from dask_dml.errors import DataError
 
 if TYPE_CHECKING:
@@ -949,6 +950,18 @@ class TableEncoder:
             return {names[j]: frame.iloc[:, j] for j in needed}
         arrays = column_arrays(frame)
         return {names[j]: as_list(arrays[j]) for j in needed}
+
+    def respell(self, table: Any, notations: Mapping[str, Any]) -> tuple[Any, Mapping[str, Any]]:
+        """Give the columns of a frame or dict, and their notations, their names in fit."""
+        names = match_spellings(getattr(table, "columns", table), self.columns)
+        if not names:
+            return table, notations
+
+        def rename(values: Mapping[str, Any]) -> dict[str, Any]:
+            return {names.get(name, name): value for name, value in values.items()}
+
+        renamed = rename(table) if isinstance(table, dict) else table.rename(columns=names)
+        return renamed, rename(notations)
 
     def check_columns(self, columns: Iterable[object]) -> None:
         """Raise DataError if required columns are missing, and suggest a close match."""

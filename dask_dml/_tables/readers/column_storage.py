@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 import pyarrow as pa
+import pyarrow.compute as pc
 from pandas.errors import OutOfBoundsDatetime, OutOfBoundsTimedelta
 
 from dask_dml._partitions.collections.dask_frames import FramePartitions
@@ -26,6 +27,7 @@ from dask_dml._partitions.values.dtypes import (
 )
 from dask_dml._partitions.values.parse_text import infer_time_format
 from dask_dml._storage.zarr.write_dataset import MAX_LABELS
+from dask_dml._tables.encoding.category_counts import CategoryCounts
 from dask_dml._tables.encoding.encoders import CategoryEncoder
 from dask_dml._tables.encoding.select_encoder import EncoderOptions, choose_encoder
 from dask_dml._tables.encoding.summaries import ColumnSummary, TableSummary
@@ -184,5 +186,13 @@ def cast_exactly(part: pd.Series[Any], dtype: Any) -> Any:
 
 def estimate_row_nbytes(columns: Mapping[str, ColumnSummary]) -> float:
     """Return the memory that one row of some columns takes, judging text by its counted values."""
-    names = (column.name_counts.names for column in columns.values())
-    return sum(max(_CELL_BYTES, text.nbytes / max(len(text), 1)) for text in names)
+    return sum(_estimate_cell_nbytes(column.name_counts) for column in columns.values())
+
+
+def _estimate_cell_nbytes(counted: CategoryCounts) -> float:
+    """The rows that are not counted have rare values, for which the distinct ones stand."""
+    if not len(counted):
+        return _CELL_BYTES
+    sizes_bytes = pc.binary_length(counted.names).to_numpy() + _CELL_BYTES
+    total_bytes = sizes_bytes @ counted.counts + sizes_bytes.mean() * counted.n_uncounted
+    return float(total_bytes / max(counted.counts.sum() + counted.n_uncounted, 1))

@@ -110,7 +110,8 @@ def list_delta_files(folder: File, version: int | None, row_filter: RowFilter) -
 
 
 def _join(folder: File, name: str) -> File:
-    return File(folder.filesystem, f"{folder.path}/{name}", f"{folder.url.rstrip('/')}/{name}")
+    url = f"{folder.url.rstrip('/')}/{name}"
+    return File(folder.filesystem, f"{folder.path}/{name}", url, access=folder.access)
 
 
 @contextmanager

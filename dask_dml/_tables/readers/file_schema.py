@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import codecs
 import re
+import unicodedata
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from numbers import Integral
 from typing import Any, cast
 
 import numpy as np
@@ -45,9 +47,18 @@ _FIRST_ROWS = 100
 _MAX_WORDS = 50
 # This matches ranges such as "2-10", "100+", "3 or more" and "<5". When they occur among numbers,
 # we must not suggest treating them as missing values.
-_RANGE = re.compile(r"[<>≤≥]|(?i:under|over|up to|less than|more than) \d|\d[\d.,]*[-–+ ]")
+_RANGE = re.compile(r"[<>≤≥]|(?i:under|over|up to|less than|more than) \d|\d[\d.,]*([-–].|[+ ])")
 _CODE = re.compile(r"\d+[A-Za-z]+|[A-Za-z]+[ -]?\d+")  # such as 85123A or PC 17599
+_ACCENTS = "[\u0300-\u036f\u3099\u309a]"
 _PLAIN_NUMBER = re.compile(r"-?[\d.]+([eE][-+]?\d+)?")
+# For each `ColumnType.kind`, the type that Arrow parses a plain column as.
+ARROW_TYPES = {
+    "b": pa.bool_(),
+    "i": pa.int64(),
+    "u": pa.uint64(),
+    "f": pa.float64(),
+    "M": pa.timestamp("us"),
+}
 
 
 def unique_names(names: Sequence[str], label: str) -> list[str]:
@@ -62,9 +73,11 @@ def unique_names(names: Sequence[str], label: str) -> list[str]:
 class CsvOptions:
     """Options for parsing CSV files. Options that are None are detected automatically.
 
+    - ``max_sniffed_rows``: how many rows may have a say in the dialect.
     - ``categorical``: columns of categories or labels, which are never parsed as dates and never
       trigger a warning.
     - ``as_text``: columns that are read as text, without type inference.
+    - ``known_names``: the columns of the training data, whose spelling replaces that of a file.
     - ``known_decimals``: the decimal mark that each column had in the training data. It is used if
       the column's values are ambiguous.
     - ``known_times``: likewise, the format of each column of dates.
@@ -78,8 +91,14 @@ class CsvOptions:
     thousands: str | None = None
     encoding: str | None = None
     na_values: Sequence[str] = ()
+    header: bool | None = None
+    names: Sequence[str] | None = None
+    skiprows: int | None = None
+    quotechar: str | None = None
+    max_sniffed_rows: int | None = field(default=None, compare=False)
     categorical: Collection[str] = field(default=(), compare=False)
     as_text: Collection[str] = field(default=(), compare=False)
+    known_names: Collection[str] = field(default=(), compare=False)
     known_decimals: Mapping[str, str] = field(default_factory=dict, compare=False)
     known_times: Mapping[str, str] = field(default_factory=dict, compare=False)
     warns: bool = field(default=True, compare=False)
@@ -89,8 +108,23 @@ class CsvOptions:
     def __post_init__(self) -> None:
         if isinstance(self.na_values, str | Mapping):
             raise IngestError(f"na_values must be a list of strings, found {self.na_values!r}")
-        if self.sep is not None and len(self.sep) != 1:
-            raise IngestError(f"sep must be one character, found {self.sep!r}")
+        if self.sep is not None and not re.fullmatch(r'[^\r\n"\0\x80-\U0010ffff]', self.sep):
+            raise IngestError(f"sep must be one character of ASCII, found {self.sep!r}")
+        if self.quotechar not in (None, "", '"', "'"):
+            raise IngestError(f"quotechar must be '\"', \"'\" or '', found {self.quotechar!r}")
+        if not isinstance(self.header, bool | None):
+            raise IngestError(
+                f"header must be True or False, found {self.header!r}: pass skiprows=... for the "
+                "lines above it"
+            )
+        if not (
+            self.skiprows is None or (isinstance(self.skiprows, Integral) and self.skiprows >= 0)
+        ):
+            raise IngestError(f"skiprows must be a number of lines, found {self.skiprows!r}")
+        if self.names is not None:
+            if isinstance(self.names, str) or not all(isinstance(n, str) and n for n in self.names):
+                raise IngestError(f"names must be a list of strings, found {self.names!r}")
+            object.__setattr__(self, "names", tuple(unique_names(self.names, "names")))
         for name, marks in {"decimal": [".", ","], "thousands": [",", ".", " ", "'"]}.items():
             mark = getattr(self, name)
             if mark is not None and (mark not in marks or self.decimal == self.thousands):
@@ -111,8 +145,8 @@ class CsvOptions:
         """
         if replace(self, na_values=tuple(self.na_values)) != CsvOptions():
             raise IngestError(
-                "sep, decimal, thousands, encoding and na_values are for CSV files, and source is "
-                f"{kind}: leave them out"
+                "sep, decimal, thousands, encoding, na_values, header, names, skiprows and "
+                f"quotechar are for CSV files, and source is {kind}: leave them out"
             )
 
     @property
@@ -189,7 +223,11 @@ def choose_types(
     has_decimal_commas = any(
         number_format and number_format.decimal == "," for number_format in number_formats.values()
     )
-    is_english = are_commas_separators and not has_decimal_commas
+    has_decimal_points = any(
+        number_format and number_format.decimal == "." and "." in "".join(columns[name].known)
+        for name, number_format in number_formats.items()
+    )
+    is_english = (are_commas_separators or has_decimal_points) and not has_decimal_commas
     # If other columns have decimal commas, we assume the same for a column of integers, so that
     # "1.000" in a later file is read as one thousand.
     usual_decimal = "," if has_decimal_commas and not are_commas_separators else ""
@@ -433,6 +471,21 @@ def _strip(text: pa.Array | pa.ChunkedArray) -> pa.Array | pa.ChunkedArray:
     return pc.utf8_trim_whitespace(text) if may_have_spaces else text
 
 
+def _compose_accents(text: pa.Array) -> pa.Array:
+    """Join letters and the accents that macOS stores apart, so that equal words are equal."""
+    is_ascii = pc.all(pc.string_is_ascii(text), min_count=0).as_py()
+    if is_ascii or not pc.any(pc.match_substring_regex(text, _ACCENTS)).as_py():
+        return text
+    # Arrow's `utf8_normalize` would also replace symbols and some Chinese characters.
+    codes, words = parse_text.encode_text(text)
+    accented = re.compile(f".{_ACCENTS}+")
+    composed = [
+        accented.sub(lambda letter: unicodedata.normalize("NFC", letter[0]), word)
+        for word in words.to_pylist()
+    ]
+    return pa.array(composed, pa.string()).take(pa.array(codes, mask=codes < 0))
+
+
 def _mask_marks(text: pa.Array, marks: frozenset[str]) -> pa.Array:
     """Replace the strings that mark missing values with nulls."""
     if marks == {""}:
@@ -448,10 +501,12 @@ def convert_column(column: pa.Array, wanted: ColumnType, label: str) -> pd.Serie
     if wanted == VERBATIM:
         column = _mask_marks(column, frozenset([""]))
         return cast("pd.Series[Any]", column.to_pandas().astype("str"))
-    if column.type == pa.string():  # Otherwise Arrow's reader has parsed it already.
+    if column.type == pa.string():
+        column = _cast_if_plain(column, wanted)
+    if column.type == pa.string():  # Otherwise Arrow has parsed it already.
         text = _mask_marks(_strip(column), wanted.marks)
         if wanted.kind == "O":
-            return cast("pd.Series[Any]", text.to_pandas())
+            return cast("pd.Series[Any]", _compose_accents(text).to_pandas())
         column = _parse_column(text, wanted)
         unparsed = text.filter(pc.and_(text.is_valid(), column.is_null()))
         if len(unparsed):
@@ -476,6 +531,17 @@ def convert_column(column: pa.Array, wanted: ColumnType, label: str) -> pd.Serie
     # `to_pandas` would convert integers with nulls to floats, which keep only 15 digits.
     from_arrow = getattr(dtype, "__from_arrow__", None)
     return column.to_pandas().astype(dtype) if from_arrow is None else pd.Series(from_arrow(column))
+
+
+def _cast_if_plain(text: pa.Array, wanted: ColumnType) -> pa.Array:
+    """Have Arrow parse numbers or times if it can, which is faster. Otherwise return the text."""
+    if wanted.is_plain and wanted.kind != "b":
+        if wanted.marks <= MISSING_MARKS:  # Users' marks may be valid numbers.
+            with suppress(pa.ArrowInvalid):
+                return text.cast(ARROW_TYPES[wanted.kind])
+        with suppress(pa.ArrowInvalid):
+            return _mask_marks(text, wanted.marks).cast(ARROW_TYPES[wanted.kind])
+    return text
 
 
 def _parse_column(text: pa.Array, wanted: ColumnType) -> pa.Array:

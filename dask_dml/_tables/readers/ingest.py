@@ -38,7 +38,6 @@ from dask_dml._partitions.values.dtypes import (
 )
 from dask_dml._partitions.values.filters import Filters, parse_filters
 from dask_dml._partitions.values.notation import as_attrs, get_decimals, get_notations
-from dask_dml._storage.remote_access import options_of
 from dask_dml._storage.zarr.appending import Output, open_output, rewriting_error
 from dask_dml._storage.zarr.dataset import Dataset
 from dask_dml._storage.zarr.store import COLUMNS_GROUP
@@ -69,6 +68,7 @@ from dask_dml._tables.readers.stored_table import name_hidden_columns, open_if_d
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.objects import list_few, shorten_list, without_keys, without_none
 from dask_dml._utils.paths import check_options
+from dask_dml._utils.remote_access import options_of
 from dask_dml.errors import DataError, IngestError
 
 logger = logging.getLogger(__name__)
@@ -100,6 +100,10 @@ def ingest(
     thousands: str | None = None,
     encoding: str | None = None,
     na_values: Sequence[str] = (),
+    header: bool | None = None,
+    names: Sequence[str] | None = None,
+    skiprows: int | None = None,
+    quotechar: str | None = None,
     layout: Layout = "horizontal",
     chunks: Any = "auto",
     overwrite: bool = False,
@@ -143,7 +147,7 @@ def ingest(
         float64 otherwise.
     format : {"csv", "parquet", "svmlight"}, optional
         The file format. By default it is inferred from the suffix.
-    sep, decimal, thousands, encoding, na_values
+    sep, decimal, thousands, encoding, na_values, header, names, skiprows, quotechar
         CSV parsing options; see `read_frame`.
     layout, chunks, overwrite
         See `write_dataset`.
@@ -215,7 +219,15 @@ def ingest(
         "sample_weight": sample_weight,
     }
     csv_options = CsvOptions(
-        sep=sep, decimal=decimal, thousands=thousands, encoding=encoding, na_values=na_values
+        sep=sep,
+        decimal=decimal,
+        thousands=thousands,
+        encoding=encoding,
+        na_values=na_values,
+        header=header,
+        names=names,
+        skiprows=skiprows,
+        quotechar=quotechar,
     )
     row_filter = parse_filters(filters)
     for argument in ("drop", "one_hot", "categorical"):

@@ -6,12 +6,13 @@ them belong to the table, and reads their Hive partitions.
 
 from __future__ import annotations
 
+import glob
 import re
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from itertools import takewhile
+from itertools import accumulate, compress, takewhile
 from numbers import Integral
 from os import fspath
 from pathlib import Path, PurePosixPath
@@ -30,11 +31,11 @@ from dask_dml._html.formats import format_count
 from dask_dml._partitions.collections.file_parts import File, is_object_store, map_files
 from dask_dml._partitions.values.filters import ALL_ROWS, RowFilter
 from dask_dml._partitions.values.parse_warnings import warn_of_data
-from dask_dml._storage.remote_access import explain_access_errors, options_of
 from dask_dml._tables.readers.delta import is_delta_table, list_delta_files
-from dask_dml._tables.readers.table_formats import refuse_versioned_tables
+from dask_dml._tables.readers.table_formats import refuse_versioned_tables, select_committed
 from dask_dml._utils.objects import list_few, shorten_text
 from dask_dml._utils.paths import without_secrets
+from dask_dml._utils.remote_access import RetryingAccess, explain_access_errors, options_of
 from dask_dml._utils.storage_requests import open_filesystem, with_enough_connections
 from dask_dml.errors import IngestError
 
@@ -50,6 +51,10 @@ SUFFIXES: dict[str, Format] = {
     ".svmlight": "svmlight",
     ".libsvm": "svmlight",
 }
+# A file with this suffix is a table if it is named, or if its folder has no others.
+TEXT_SUFFIX = ".txt"
+# Hive and Trino give their files such names, without a suffix.
+HIVE_NAME = re.compile(r"(^|/)\d{6,}_\d+[\w-]*$")
 _PASS_FORMAT = (
     "give the files a suffix such as .csv or .parquet, or convert them with dask_dml.ingest, which "
     "takes format='csv', 'parquet' or 'svmlight'"
@@ -68,6 +73,7 @@ _MAX_COMPARED_FILES = 20
 _HEADER_BYTES = 2**12
 # Programs give a file such a suffix while they write it.
 _UNFINISHED = (".tmp", ".part", ".partial", ".inprogress", "._copying_")
+_PARQUET_MAGIC = b"PAR1"
 _PARTITION_NAME = re.compile(r"([^/=]+)=[^/]*/")
 
 # fsspec's description of each file, by its path.
@@ -102,7 +108,7 @@ def list_files(
     # This is not done in the threads, each of which would make a connection of its own.
     locations = [_locate(url, storage_options) for url in urls]
     list_source = partial(_list_source, given_format=given, version=version, row_filter=row_filter)
-    selections = map_files(list_source, locations)
+    selections = map_files(lambda each: each.request(partial(list_source, each)), locations)
     files: list[File] = []
     for location, (files_at_url, skipped) in zip(locations, selections, strict=True):
         files += files_at_url
@@ -110,7 +116,7 @@ def list_files(
             warn_of_data(
                 f"{shorten_text(location.url)}: some files are not read: "
                 f"{list_few(sorted(skipped))}. The names of tables end in .csv, .tsv or .parquet "
-                "and do not begin with _; linked folders are skipped. Rename these, or select *.csv"
+                "and do not begin with _, and no folder is read twice. Rename them or select *.csv"
             )
     if not files:
         raise IngestError("source is an empty list of files")
@@ -121,8 +127,10 @@ def _infer_common_format(files: Sequence[File]) -> Format:
     """Return the format that the suffixes of all files stand for, or raise IngestError."""
     first_url_by_format: dict[Format, str] = {}
     for file in files:
-        is_of_delta_table = file.table_schema is not None
-        file_format = SUFFIXES.get(".parquet" if is_of_delta_table else plain_suffix(file.path))
+        suffix = ".parquet" if file.table_schema is not None else plain_suffix(file.path)
+        if not suffix and ("parquet" in first_url_by_format or _is_parquet(file)):
+            suffix = ".parquet"
+        file_format = SUFFIXES.get(".csv" if suffix == TEXT_SUFFIX else suffix)
         if file_format is None:
             raise IngestError(
                 f"{file.url}: its format cannot be inferred from its name: {_PASS_FORMAT}; give "
@@ -135,6 +143,11 @@ def _infer_common_format(files: Sequence[File]) -> Format:
             f"{url} is {one_format} and {other_url} is {other_format}: ingest one format"
         )
     return next(iter(first_url_by_format))
+
+
+def _is_parquet(file: File) -> bool:
+    with file.open() as raw:
+        return bool(raw.read(len(_PARQUET_MAGIC)) == _PARQUET_MAGIC)
 
 
 def plain_suffix(path: str) -> str:
@@ -171,7 +184,8 @@ def _locate(url: str, storage_options: Mapping[str, Any] | None) -> File:
     except (ImportError, ValueError) as error:
         raise IngestError(without_secrets(f"{url} cannot be reached: {error}")) from error
     filesystem.invalidate_cache()
-    return File(filesystem, path, without_secrets(url))
+    access = RetryingAccess(url, options) if filesystem.async_impl else None
+    return File(filesystem, path, without_secrets(url), access=access)
 
 
 def _list_source(
@@ -181,7 +195,7 @@ def _list_source(
     filesystem = source.filesystem
     selection = _FoundFiles([])
     with explain_access_errors(source.url, filesystem.storage_options):
-        if is_glob(source.path):
+        if _is_pattern(source, source.path):
             selection = _FoundFiles(_match_pattern(source))
         elif _is_folder(source, status := _look_up(source)):
             if is_delta_table(source):
@@ -203,6 +217,12 @@ def _list_source(
     return selection
 
 
+def _is_pattern(source: File, path: str) -> bool:
+    """Whether a path has wildcards. Brackets are none if something has just that name."""
+    has_only_brackets = is_glob(path) and not is_glob(path.replace("[", ""))
+    return is_glob(path) and not (has_only_brackets and source.filesystem.exists(path))
+
+
 def _look_up(source: File) -> Mapping[str, Any]:
     with suppress(FileNotFoundError, NotADirectoryError):
         # Unlike `exists`, this raises PermissionError if access is denied.
@@ -221,23 +241,46 @@ def _is_folder(source: File, status: Mapping[str, Any]) -> bool:
 def _make_file(source: File, path: str, status: Mapping[str, Any]) -> File:
     protocol, separator, _ = source.url.partition("://")
     url = f"{protocol}://{path}" if separator and "://" not in path else path
-    return File(source.filesystem, path, without_secrets(url) if separator else path).with_status(
-        status
-    )
+    file = replace(source, path=path, url=without_secrets(url) if separator else path)
+    return file.with_status(status)
+
+
+def _list_tree(source: File, root: str, depth: int | None = None) -> tuple[_Listing, list[str]]:
+    """List all below a folder, also in linked folders, and the links that would repeat rows."""
+    filesystem = source.filesystem
+    listing = dict(filesystem.find(root, maxdepth=depth, detail=True))
+    repeating = []
+    visited = [Path(root).resolve()]
+    unchecked = sorted(listing)
+    for path in unchecked:
+        is_hidden = re.search(r"/(\.|_[^/=]*(/|$))", path.removeprefix(root))
+        if is_hidden or not (listing[path].get("islink") and filesystem.isdir(path)):
+            continue
+        target = Path(path).resolve()
+        if any(target.is_relative_to(each) or each.is_relative_to(target) for each in visited):
+            repeating.append(path)
+            continue
+        visited.append(target)
+        linked = filesystem.find(path, maxdepth=depth, detail=True)
+        listing |= linked
+        unchecked += sorted(linked)
+    return listing, repeating
 
 
 def _match_pattern(source: File) -> list[File]:
     filesystem = source.filesystem
-    root = "/".join(takewhile(lambda name: not is_glob(name), source.path.split("/")))
-    pattern = source.path.removeprefix(root).lstrip("/")
-    if root and "/" in pattern:
+    folders = accumulate(source.path.split("/"), lambda above, name: f"{above}/{name}")
+    *_, root = "", *takewhile(lambda folder: not _is_pattern(source, folder), folders)
+    pattern = source.path.removeprefix(root)
+    n_levels = pattern.lstrip("/").count("/")
+    if root and (n_levels or is_glob(root)):
         # An object store lists a whole tree faster than its folders, one after the other.
         is_unbounded = "**" in pattern or is_object_store(filesystem)
-        depth = None if is_unbounded else pattern.count("/") + 2  # to see the log of a Delta table
-        tree = filesystem.find(root, maxdepth=depth, detail=True)
+        depth = None if is_unbounded else n_levels + 2  # to see the log of a Delta table
+        tree, _ = _list_tree(source, root, depth)
     else:
         tree = filesystem.glob(source.path, detail=True)
-    matches = re.compile(glob_translate(source.path)).match
+    matches = re.compile(glob_translate(glob.escape(root) + pattern)).match
     files = _discover(source, root, {path: tree[path] for path in filter(matches, tree)})
     refuse_versioned_tables(source, files, listed=tree)
     return files
@@ -245,17 +288,14 @@ def _match_pattern(source: File) -> list[File]:
 
 def _read_folder(source: File, given_format: Format | None) -> _FoundFiles:
     """List a folder's tables. With a ``given_format``, files are read whatever their suffix."""
-    listing = source.filesystem.find(source.path, detail=True)
+    listing, repeating_links = _list_tree(source, source.path)
     visible = _discover(source, source.path, listing)
+    if (committed := select_committed(source, visible, listing)) is not None:
+        return _FoundFiles(committed)
     refuse_versioned_tables(source, visible, listed=listing)
-    suffixes = (*SUFFIXES, *COMPRESSIONS)
-    tables = []
-    others = []
-    for file in visible:
-        if given_format or file.path.lower().endswith(suffixes):
-            tables.append(file)
-        else:
-            others.append(file)
+    tables = visible if given_format else _select_tables(visible)
+    paths = {file.path for file in tables}
+    others = [file for file in visible if file.path not in paths]
     if others and not tables:
         raise IngestError(
             f"the names of the files in {source.url}, such as {_get_name(others[0])}, do not "
@@ -263,19 +303,26 @@ def _read_folder(source: File, given_format: Format | None) -> _FoundFiles:
         )
     names = (PurePosixPath(path).name for path in listing)
     underscored = [name for name in names if name[:1] == "_" and plain_suffix(name) in SUFFIXES]
-    links = (path for path, status in listing.items() if status.get("islink"))
-    linked_folders = list(filter(source.filesystem.isdir, links))
     doubtful = [file for file in others if _MAY_HOLD_ROWS.fullmatch(_get_name(file))]
-    lost = [*_list_like_tables(doubtful, tables), *_list_linked_tables(source, linked_folders)]
+    lost = _list_like_tables(doubtful, tables)
     if lost:
         suffix = PurePosixPath(tables[0].path).suffix if tables else ".csv"
         pattern = f"{source.url.rstrip('/')}/**/*{suffix}"
         raise IngestError(
             f"{source.url} has rows that would be left out, in {list_few(sorted(lost))}: give "
-            "such files the format and suffix of the others. To read only the others, or beside "
-            f"linked folders in a list, pass the pattern {pattern!r}"
+            "such files the format and suffix of the others. To read only the others, pass "
+            f"the pattern {pattern!r}"
         )
-    return _FoundFiles(tables, skipped=[*linked_folders, *map(_get_name, doubtful), *underscored])
+    return _FoundFiles(tables, skipped=[*repeating_links, *map(_get_name, doubtful), *underscored])
+
+
+def _select_tables(files: Sequence[File]) -> list[File]:
+    """Return the files of a folder that their suffix, or else their content, marks as tables."""
+    tables = [file for file in files if file.path.lower().endswith((*SUFFIXES, *COMPRESSIONS))]
+    possible = [file for file in files if _MAY_HOLD_ROWS.fullmatch(_get_name(file))]
+    bare = [file for file in possible if not plain_suffix(file.path) and not file.is_compressed]
+    tables += compress(bare, map_files(_is_parquet, bare))
+    return tables or [file for file in possible if plain_suffix(file.path) == TEXT_SUFFIX]
 
 
 def _get_name(file: File) -> str:
@@ -301,7 +348,9 @@ def _list_like_tables(others: Sequence[File], tables: Sequence[File]) -> list[st
     return [
         _get_name(file)
         for file in originals
-        if mask_numbers(file) in series or _read_header(file) == header
+        if mask_numbers(file) in series
+        or (file.size_bytes and HIVE_NAME.search(file.path))
+        or _read_header(file) == header
     ]
 
 
@@ -309,18 +358,8 @@ def _read_header(file: File) -> bytes:
     """Return a file's first line, or the signature of Parquet."""
     with file.open(_HEADER_BYTES) as raw:
         start = file.decompress(raw).read(_HEADER_BYTES)
-    return b"PAR1" if start.startswith(b"PAR1") else bytes(start.partition(b"\n")[0].strip())
-
-
-def _list_linked_tables(source: File, links: Sequence[str]) -> list[str]:
-    """Return the linked folders that have tables, unless these are in ``source`` anyway."""
-    root = Path(source.path).resolve()
-    return [
-        link
-        for link in links
-        if not Path(link).resolve().is_relative_to(root)
-        and any(plain_suffix(path) in SUFFIXES for path in source.filesystem.find(link))
-    ]
+    is_parquet = start.startswith(_PARQUET_MAGIC)
+    return _PARQUET_MAGIC if is_parquet else bytes(start.partition(b"\n")[0].strip())
 
 
 class _ListedPaths(pyarrow.fs.FSSpecHandler):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -27,9 +27,11 @@ from dask_dml._partitions.collections.file_parts import (
     sample_text,
     split_file,
 )
+from dask_dml._partitions.memory.task_gate import declaring_memory
 from dask_dml._partitions.values.dtypes import factorize_dictionaries
 from dask_dml._partitions.values.filters import RowFilter
 from dask_dml._partitions.values.notation import ATTRIBUTE
+from dask_dml._tables.readers.decoded_parts import DecodedParts, name_part
 from dask_dml._tables.readers.file_schema import ColumnType, convert_column, unique_names
 from dask_dml._utils.resources import release_arrow_memory
 from dask_dml.errors import IngestError
@@ -39,6 +41,11 @@ from dask_dml.errors import IngestError
 _OPTIONS = {"coerce_int96_timestamp_unit": "us", "arrow_extensions_enabled": True}
 _FORMAT = ds.ParquetFileFormat(**_OPTIONS)
 FOOTER_BYTES = 2**16  # as much as Arrow reads for a footer
+# A task that reads a part, and then works on its rows, takes this many times its decoded size.
+_MEMORY_FACTOR = 4
+# A large row group is fetched and decoded in steps of these sizes.
+_STREAMED_BYTES = 2**22
+_BATCH_ROWS = 2**16
 _UNNAMED_INDEX = re.compile(r"__index_level_\d+__|__null_dask_index__")
 # Arrow does not unify these types with the others for the same values.
 _PLAIN_TYPES = {pa.string_view(): pa.large_string(), pa.binary_view(): pa.large_binary()}
@@ -119,13 +126,14 @@ def _read_footer(
         )
     with _open_fragment(file) as fragment:
         metadata = fragment.metadata
-        stored = fragment.physical_schema
+        stored = _with_enums_as_text(fragment.physical_schema, metadata)
         unique_names(stored.names, file.url)
         statistics = _collect_statistics(metadata)
         n_nulls = {
             name: sum(group.null_count for group in filter(None, groups))
             for name, groups in statistics.items()
-            if all(group is not None and group.has_null_count for group in groups)
+            if name not in file.logged
+            and all(group is not None and group.has_null_count for group in groups)
         }
         within_int64 = [
             field.name
@@ -135,7 +143,7 @@ def _read_footer(
         # Dictionaries count as if they were decoded.
         plain_types = {field.name: _as_plain(field.type) for field in stored}
         sizes_bytes = estimate_decoded_bytes(metadata, plain_types, row_bytes)
-        row_groups = _select_row_groups(fragment, plain_types, row_filter)
+        row_groups = _select_row_groups(fragment, plain_types, row_filter.without(file.logged))
         parts = split_file(file, metadata, row_groups, sizes_bytes, part_bytes)
 
     types = stored if file.table_schema is None else file.table_schema
@@ -158,6 +166,13 @@ def _read_footer(
         index=index,
         attrs={ATTRIBUTE: attrs[ATTRIBUTE]} if ATTRIBUTE in attrs else {},
     )
+
+
+def _with_enums_as_text(schema: pa.Schema, metadata: pq.FileMetaData) -> pa.Schema:
+    """Arrow reads the type ENUM as bytes, although the format defines it as text."""
+    enums = {column.path for column in metadata.schema if column.logical_type.type == "ENUM"}
+    fields = [field.with_type(pa.string()) if field.name in enums else field for field in schema]
+    return pa.schema(fields, schema.metadata)
 
 
 def _select_row_groups(
@@ -338,7 +353,9 @@ def _download_if_tiny(part: ParquetPart) -> bytes:
     return content
 
 
-def read_stored(part: ParquetPart, columns: Collection[str], content: bytes = b"") -> FileRows:
+def read_stored(
+    part: ParquetPart, columns: Collection[str], cache: DecodedParts, content: bytes = b""
+) -> FileRows:
     """Read those of the columns that a file or its ``content`` has, without deleted rows."""
     file = part.file
     is_local = isinstance(file.filesystem, LocalFileSystem)
@@ -346,16 +363,22 @@ def read_stored(part: ParquetPart, columns: Collection[str], content: bytes = b"
     with (
         file.open(content=content) as stream,
         pq.ParquetFile(
-            file.path if is_local else stream, pre_buffer=not (is_local or content), **_OPTIONS
+            file.path if is_local else stream,
+            pre_buffer=not (is_local or content or part.piece_rows),
+            buffer_size=_STREAMED_BYTES if part.piece_rows else 0,
+            **_OPTIONS,
         ) as reader,
     ):
         metadata = reader.metadata
         stored = reader.schema_arrow
-        names = [name for name in stored.names if name in columns]
-        table = reader.read_row_groups(part.row_groups, names, use_threads=False)
+        names = [name for name in stored.names if name in columns and name not in file.logged]
+        if part.piece_rows:
+            arrays = _read_piece(reader, part, names, cache)
+        else:
+            table = reader.read_row_groups(part.row_groups, names, use_threads=False)
+            arrays = dict(zip(table.column_names, table.columns, strict=True))
     if not content:
         file.check_unchanged()
-    arrays = dict(zip(table.column_names, table.columns, strict=True))
     numbering = _get_range_index(stored, metadata.num_rows)
     if numbering is not None:
         numbers = numbering.start + numbering.step * _locate_rows(part, metadata)
@@ -368,12 +391,56 @@ def read_stored(part: ParquetPart, columns: Collection[str], content: bytes = b"
     return FileRows(file, kept, labels[is_kept])
 
 
+def _read_piece(
+    reader: pq.ParquetFile, part: ParquetPart, names: Sequence[str], cache: DecodedParts
+) -> dict[str, pa.ChunkedArray]:
+    """Read a piece of a large row group, one column at a time.
+
+    The task of each piece begins with another column, so that they share the decoding.
+    """
+    (group,) = part.row_groups
+    first = part.piece * part.piece_rows * len(names) // reader.metadata.row_group(group).num_rows
+    columns = {}
+    for name in [*names[first:], *names[:first]]:
+        key = name_part(part.file, group, name)
+        with cache.decoding(key):
+            own = cache.get(f"{key}-{part.piece}")
+            if own is None:
+                batches = reader.iter_batches(
+                    min(_BATCH_ROWS, part.piece_rows), [group], [name], use_threads=False
+                )
+                for number, piece in enumerate(_join_batches(batches, part.piece_rows)):
+                    own = piece if number == part.piece else own
+                    if not cache.put(f"{key}-{number}", piece) and own is not None:
+                        break
+        assert own is not None
+        columns[name] = own[name]
+    return {name: columns[name] for name in names}
+
+
+def _join_batches(batches: Iterable[pa.RecordBatch], n_rows: int) -> Iterator[pa.Table]:
+    """Yield tables of so many rows, and one of the rest."""
+    waiting: list[pa.RecordBatch] = []
+    n_waiting = 0
+    for batch in batches:
+        waiting.append(batch)
+        n_waiting += len(batch)
+        while n_waiting >= n_rows:
+            table = pa.Table.from_batches(waiting)
+            yield table[:n_rows]
+            waiting = table[n_rows:].to_batches()
+            n_waiting -= n_rows
+    if n_waiting:
+        yield pa.Table.from_batches(waiting)
+
+
 def _locate_rows(part: ParquetPart, metadata: pq.FileMetaData) -> NDArray[np.int64]:
     """Return the positions of a part's rows in their file."""
     lengths = (metadata.row_group(group).num_rows for group in range(metadata.num_row_groups))
     edges = np.cumsum([0, *lengths])
     ranges = (np.arange(edges[group], edges[group + 1]) for group in part.row_groups)
-    return np.concatenate([np.arange(0), *ranges])
+    first = part.piece * part.piece_rows
+    return np.concatenate([np.arange(0), *ranges])[first : first + part.max_rows]
 
 
 def read_parquet(
@@ -382,26 +449,30 @@ def read_parquet(
     schema: TableSchema,
     row_filter: RowFilter,
     filter_schema: TableSchema,
+    cache: DecodedParts,
 ) -> pd.DataFrame:
     """Read some columns of the rows that match a filter, which has types of its own."""
     names = list(columns) if schema.index is None else [*columns, schema.index]
-    # Only downloads overlap, since Arrow's allocator takes 8 MB for each thread that decodes.
-    contents = partition.fetch(_download_if_tiny) if len(partition.parts) > 1 else [b""]
-    pieces = [
-        read_stored(part, {*names, *row_filter.columns}, content)
-        for part, content in zip(partition.parts, contents, strict=False)
-    ]
-    arrays = {name: _join_column(pieces, name, schema) for name in names}
-    labels = pd.RangeIndex(0).append([piece.labels for piece in pieces])
-    if not row_filter.keeps_all:
-        tested = {name: _join_column(pieces, name, filter_schema) for name in row_filter.columns}
-        for name in tested.keys() & filter_schema.of_folders:
-            tested[name] = pa.array(_parse_folders(tested[name], name, filter_schema))
-        matches = row_filter.match(tested, len(labels))
-        arrays = {name: values.filter(matches) for name, values in arrays.items()}
-        labels = labels[matches]
-    release_arrow_memory()  # Outside our calls, nothing else does it.
-    return _build_frame(arrays, labels, schema)[list(columns)]
+    with declaring_memory(_MEMORY_FACTOR * partition.decoded_bytes):
+        # Only downloads overlap, since Arrow's allocator takes 8 MB for each thread that decodes.
+        contents = partition.fetch(_download_if_tiny) if len(partition.parts) > 1 else [b""]
+        pieces = [
+            read_stored(part, {*names, *row_filter.columns}, cache, content)
+            for part, content in zip(partition.parts, contents, strict=False)
+        ]
+        arrays = {name: _join_column(pieces, name, schema) for name in names}
+        labels = pd.RangeIndex(0).append([piece.labels for piece in pieces])
+        if not row_filter.keeps_all:
+            tested = {
+                name: _join_column(pieces, name, filter_schema) for name in row_filter.columns
+            }
+            for name in tested.keys() & filter_schema.of_folders:
+                tested[name] = pa.array(_parse_folders(tested[name], name, filter_schema))
+            matches = row_filter.match(tested, len(labels))
+            arrays = {name: values.filter(matches) for name, values in arrays.items()}
+            labels = labels[matches]
+        release_arrow_memory()  # Outside our calls, nothing else does it.
+        return _build_frame(arrays, labels, schema)[list(columns)]
 
 
 def _join_column(pieces: Sequence[FileRows], name: str, schema: TableSchema) -> pa.ChunkedArray:

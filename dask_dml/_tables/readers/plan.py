@@ -8,8 +8,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from itertools import accumulate
 
-from dask_dml._partitions.collections.file_parts import CsvPart, FilePartition, Part
-from dask_dml._partitions.values.parse_warnings import warn_of_data
+from dask_dml._partitions.collections.file_parts import FilePartition, Part
 from dask_dml._utils.batches import group_neighbors
 from dask_dml._utils.storage_requests import MAX_REQUESTS
 
@@ -32,15 +31,6 @@ def plan_partitions(
         replace(part, first_label=label)
         for part, label in zip(with_rows, first_labels, strict=True)
     ]
-
-    largest = max(labeled, key=lambda part: part.decoded_bytes)
-    is_split_by_bytes = isinstance(largest, CsvPart) and largest.is_seekable
-    if part_bytes and largest.decoded_bytes > 2 * part_bytes and not is_split_by_bytes:
-        warn_of_data(
-            f"{largest.file.url} has partitions that are {largest.decoded_bytes / part_bytes:.0f} "
-            "times as large as partition_size, since row groups and compressed CSV files cannot "
-            "be split: write smaller ones"
-        )
 
     merged_bytes = part_bytes or MERGED_BYTES
     n_parts = Counter(part.file.url for part in labeled)

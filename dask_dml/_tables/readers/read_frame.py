@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain, compress
@@ -21,7 +21,7 @@ from dask_dml._compat.stdlib import ordering_catchers
 from dask_dml._faults.scope import using_cluster
 from dask_dml._partitions.collections.compute import compute, compute_sum, key_about
 from dask_dml._partitions.collections.file_parts import CsvPart, File, FilePartition, map_files
-from dask_dml._partitions.collections.partition_size import check_parts_fit
+from dask_dml._partitions.memory.task_gate import declaring_memory
 from dask_dml._partitions.values.filters import ALL_ROWS, Filters, RowFilter, parse_filters
 from dask_dml._partitions.values.notation import Notation, as_attrs
 from dask_dml._partitions.values.parse_text import (
@@ -32,7 +32,9 @@ from dask_dml._partitions.values.parse_text import (
 from dask_dml._partitions.values.parse_warnings import summarize_columns, warn_of_data
 from dask_dml._tables.readers import csv as csv_files
 from dask_dml._tables.readers import parquet
-from dask_dml._tables.readers.csv import FALLBACK_ENCODING
+from dask_dml._tables.readers.csv_stream import open_csv
+from dask_dml._tables.readers.decoded_parts import DecodedParts
+from dask_dml._tables.readers.dialect import Sniffer
 from dask_dml._tables.readers.file_schema import (
     VERBATIM,
     ColumnType,
@@ -44,7 +46,9 @@ from dask_dml._tables.readers.file_schema import (
 )
 from dask_dml._tables.readers.listing import (
     COMPRESSIONS,
+    HIVE_NAME,
     SUFFIXES,
+    TEXT_SUFFIX,
     Format,
     describe_files,
     is_glob,
@@ -101,15 +105,16 @@ def are_table_files(source: object) -> bool:
     suffix = plain_suffix(url)
     if suffix == ".zarr":
         return False
-    if suffix in _TABLES:
+    if suffix in (*_TABLES, TEXT_SUFFIX):
         return True
     filesystem, path = open_filesystem(url)
     if is_glob(path):
         return True
     filesystem.invalidate_cache()
     is_folder = filesystem.isdir(path) and not filesystem.exists(f"{path}/zarr.json")
-    suffixes = (*_TABLES, *COMPRESSIONS)
-    return is_folder and any(name.lower().endswith(suffixes) for name in filesystem.find(path))
+    suffixes = (*_TABLES, TEXT_SUFFIX, *COMPRESSIONS)
+    names = filesystem.find(path) if is_folder else []
+    return any(name.lower().endswith(suffixes) or HIVE_NAME.search(name) for name in names)
 
 
 @ordering_catchers
@@ -125,6 +130,10 @@ def read_frame(
     thousands: str | None = None,
     encoding: str | None = None,
     na_values: Sequence[str] = (),
+    header: bool | None = None,
+    names: Sequence[str] | None = None,
+    skiprows: int | None = None,
+    quotechar: str | None = None,
     storage_options: Mapping[str, Any] | None = None,
 ) -> Any:
     r"""Read CSV files, Parquet files, a Delta table or a dataset as a Dask DataFrame.
@@ -166,17 +175,26 @@ def read_frame(
         The version of a Delta table. The default is the current one.
     partition_size : int or str, optional
         The memory that a partition should take at most, in bytes or as in ``"64 MB"``. It is
-        estimated from samples. Up to 64 small files are merged to reach it. A row group or a
-        compressed CSV file is never split, and one that is far larger causes a warning.
+        estimated from samples. Up to 64 small files are merged to reach it.
     dtype : type or dict of str to type, optional
-        Types of some or all columns, as in `pandas.read_csv`. If every column has a type, CSV files
-        are not scanned.
+        Types of some or all columns, as in `pandas.read_csv`. If every column has a type,
+        uncompressed CSV files are not scanned, so a row of totals is not noticed.
     sep, decimal, thousands, encoding : str, optional
         The column separator, decimal mark, thousands separator and encoding of CSV files. By
         default, ``sep`` and ``encoding`` are detected per file, and ``decimal`` and ``thousands``
-        per column. Text that is neither UTF-8 nor UTF-16 is read as cp1252, with a warning.
+        per column. Text that is not UTF-8 and has no byte order mark gets a guessed code page, with
+        a warning.
     na_values : sequence of str or numbers
         Additional values to treat as missing, in all columns.
+    header : bool, optional
+        Whether the table in a CSV file begins with the names of its columns. By default it must,
+        unless ``names`` is given, and a first row that does not look so raises an error.
+    names : sequence of str, optional
+        The names of all columns of CSV files. Without a header, the default is "0", "1" and so on.
+    skiprows : int, optional
+        How many lines come before the table. By default they are detected, with a warning.
+    quotechar : {'"', "'", ""}, optional
+        The mark that encloses values, or "" if the file quotes nothing. By default it is detected.
     storage_options : dict, optional
         Filesystem options for URLs, such as ``{"key": ..., "secret": ...}``.
 
@@ -189,8 +207,8 @@ def read_frame(
     ------
     IngestError
         If files are missing or malformed, their columns conflict, or values cannot be converted to
-        ``dtype``, or if a compressed CSV file is too large for the workers. If a directory has rows
-        that would be left out. For Iceberg and Hudi tables, and Delta tables with column mapping.
+        ``dtype``. If a CSV file's dialect or header is ambiguous. If a directory has rows that
+        would be left out. For Iceberg and Hudi tables, and Delta tables with column mapping.
         If a filter has an unknown column or a value of the wrong type, or selects only files that
         leave the decimal mark open. If ``version`` does not exist or was vacuumed. When the rows
         are computed, if a file has changed or vanished since this call.
@@ -215,6 +233,10 @@ def read_frame(
         thousands=thousands,
         encoding=encoding,
         na_values=na_values,
+        header=header,
+        names=names,
+        skiprows=skiprows,
+        quotechar=quotechar,
         partition_bytes=partition_bytes,
     )
     dataset = open_if_dataset(source, storage_options)
@@ -238,11 +260,17 @@ def _parse_size(size: int | str) -> int:
     raise IngestError(f"partition_size must be at least 1 kB, such as '64 MB', found {size!r}")
 
 
-def open_for_model(model: object, source: object, row_filter: RowFilter = ALL_ROWS) -> OpenedTable:
-    """Open files for a fitted model, parsing them in the same way as its training data."""
+def open_for_model(
+    model: object, source: object, row_filter: RowFilter = ALL_ROWS, **given: Any
+) -> OpenedTable:
+    """Open files for a fitted model, parsing them in the same way as its training data.
+
+    ``given`` are `CsvOptions` that the user has chosen.
+    """
     file_format, files = list_files(source, given=None, row_filter=row_filter)
     options = get_csv_options(model) if file_format == "csv" else CsvOptions()
-    options = replace(options, quotes_values=False)  # The model may not even use those columns.
+    # The model may not even use the columns whose values a warning would quote.
+    options = replace(options, quotes_values=False, **given)
     return open_tables(file_format, files, options, row_filter=row_filter)
 
 
@@ -254,8 +282,9 @@ def get_csv_options(model: Any) -> CsvOptions:
     first = next(iter_unwrapped_steps(model))
     options: CsvOptions = first._csv_options() if hasattr(first, "_csv_options") else CsvOptions()
     if (stored := getattr(first, "_raw_columns", None)) is None:
-        return options
+        return replace(options, known_names=list(getattr(first, "feature_names_in_", ())))
     return CsvOptions(
+        known_names=stored.names,
         na_values=stored.na_values,
         as_text=list(stored.encoded),
         known_decimals=stored.decimals,
@@ -390,13 +419,23 @@ def _refuse_guessed_decimals(types: Mapping[str, ColumnType], sep: str) -> None:
         )
 
 
-def _warn_of_guessed_encoding(parts: Sequence[CsvPart]) -> None:
-    guessed = {part.file.url: part.file for part in parts if part.encoding == FALLBACK_ENCODING}
-    if guessed:
+def _warn_of_guesses(scan: _CsvScan, options: CsvOptions) -> None:
+    """Warn of the lines that are left out, and of guessed code pages."""
+    parts = [*scan.heads, *scan.parts]
+
+    def describe(selected: Sequence[CsvPart]) -> str:
+        return shorten_text(describe_files(list({p.file.url: p.file for p in selected}.values())))
+
+    if titled := [part for part in scan.heads if part.note]:
+        note = shorten_text(titled[0].note, 80)
+        warn_of_data(f"{describe(titled)}: lines before the names are left out: {note!r}")
+    if summed := [part for part in parts if part.totals]:
+        warn_of_data(f"{describe(summed)}: a last row of totals is left out: {summed[0].totals!r}")
+    guessed = [part for part in parts if not (options.encoding or part.encoding.startswith("utf"))]
+    for encoding, alike in group_by(guessed, lambda part: part.encoding).items():
         warn_of_data(
-            f"{shorten_text(describe_files(list(guessed.values())))}: the text is not UTF-8, and "
-            f"is read as western European. Give read_frame or ingest encoding={FALLBACK_ENCODING!r}"
-            " if that is right, or else another, such as 'cp1250' for central European text"
+            f"{describe(alike)}: the text is not UTF-8, so its code page is guessed. Pass "
+            f"encoding={encoding!r} to read_frame or ingest if that is right, or else another"
         )
 
 
@@ -414,19 +453,17 @@ def _open_csv(
     )
     folder_types = choose_filter_types(_CsvScan([], [], {}))
     selected = _select_files(files, row_filter, folder_types)
+    is_large = sum(file.text_bytes for file in selected) > csv_files.PART_BYTES
+    cache = DecodedParts() if is_large else None
     # If no file can match, one must still tell the columns.
-    scan = _scan_csv(selected or files[-1:], filter_options, dtype)
+    scan = _scan_csv(selected or files[-1:], filter_options, dtype, cache)
     if len(selected) < len(files):
         stored = ((head.file, head.names) for head in scan.heads)
         if coarse := _list_coarse_folders("csv", stored, filter_options, row_filter):
             selected = _select_files(files, row_filter.without(coarse), folder_types)
-            scan = _scan_csv(selected or files[-1:], filter_options, dtype)
+            scan = _scan_csv(selected or files[-1:], filter_options, dtype, cache)
     heads = scan.heads
-    notes = [head.note for head in heads if head.note]
-    if notes:
-        warn_of_data(f"{describe_files(files)}: lines before the names are left out: {notes[0]!r}")
-    if options.encoding is None:
-        _warn_of_guessed_encoding([*heads, *scan.parts])
+    _warn_of_guesses(scan, options)
     _check_headers(heads)
     names = _unite_columns([head.file for head in heads], [head.columns for head in heads])
     row_filter.check_columns(names)
@@ -437,7 +474,7 @@ def _open_csv(
         raise IngestError(f"dtype: there is no column {unknown[0]!r}, but {shorten_list(names)}")
     column_types = _choose_csv_types(files, names, options, dtype, scan)
     if options.warns and 0 < len(selected) < len(files):
-        _refuse_guessed_decimals(column_types, heads[0].sep)
+        _refuse_guessed_decimals(column_types, heads[0].dialect.sep)
 
     read = csv_files.read_csv
     arguments: dict[str, Any] = {
@@ -445,6 +482,7 @@ def _open_csv(
         "attrs": as_attrs({name: chosen.notation for name, chosen in column_types.items()}),
         "row_filter": row_filter,
         "filter_types": choose_filter_types(scan),
+        "cache": cache,
     }
     partitions, divisions = plan_partitions(scan.parts if selected else [], heads[0].part_bytes)
     meta = read(FilePartition(()), names, **arguments)
@@ -503,46 +541,51 @@ class _CsvScan:
         return _CsvScan(self.heads + other.heads, self.parts + other.parts, summaries)
 
 
-def _scan_csv(files: Sequence[File], options: CsvOptions, dtype: object) -> _CsvScan:
+def _scan_csv(
+    files: Sequence[File], options: CsvOptions, dtype: object, cache: DecodedParts | None
+) -> _CsvScan:
     """Split CSV files into byte ranges, and summarize the columns that have no given type."""
-    compressed = [file for file in files if file.is_compressed]
-    largest = max(compressed or files, key=lambda file: file.size_bytes)
-    with csv_files.open_csv(largest) as raw:
-        head = csv_files.read_head(largest, raw, options)
     with using_cluster():
-        if untyped := _list_untyped(head, options, dtype):
-            check_parts_fit([head], untyped)
-        return scan_files(partial(_scan_csv_files, options, dtype), files)
+        return scan_files(partial(_scan_csv_files, options, dtype, cache), files)
 
 
-def _scan_csv_files(options: CsvOptions, dtype: object, files: Sequence[File]) -> _CsvScan:
+def _scan_csv_files(
+    options: CsvOptions, dtype: object, cache: DecodedParts | None, files: Sequence[File]
+) -> _CsvScan:
     """Download small files at once, but parse them in turn, since a task has one thread's CPU."""
-    contents = map_files(File.download, files) if len(files) > 1 else [b""]
     scan = _CsvScan([], [], {})
     # Most of the cost of summarizing a short column is fixed, so small files share it.
     waiting: list[pa.Table] = []
     waiting_bytes = 0.0
-    for file, content in zip(files, contents, strict=True):
-        with csv_files.open_csv(file, content) as raw:
-            head = csv_files.read_head(file, raw, options)
-            scan.heads.append(head)
-            untyped = _list_untyped(head, options, dtype)
-            if not untyped:
-                scan.parts.extend(csv_files.split_file(head))
-                continue
-            for part, text in csv_files.scan_file(head, raw, options, untyped):
-                scan.parts.append(part)
-                waiting.append(text)
-                waiting_bytes += part.decoded_bytes
-                if waiting_bytes >= MERGED_BYTES:
-                    scan += _summarize_tables(waiting, options)
-                    waiting = []
-                    waiting_bytes = 0.0
-    return scan + _summarize_tables(waiting, options)
+    part_bytes = options.partition_bytes or csv_files.PART_BYTES
+    text_bytes = min(sum(file.text_bytes for file in files), part_bytes)
+    with (
+        declaring_memory(csv_files.MEMORY_FACTOR * text_bytes),
+        closing(Sniffer(options)) as sniffer,
+    ):
+        contents = map_files(File.download, files) if len(files) > 1 else [b""]
+        for file, content in zip(files, contents, strict=True):
+            with open_csv(file, content) as raw:
+                head = csv_files.read_head(file, raw, sniffer, options)
+                scan.heads.append(head)
+                untyped = _list_untyped(head, options, dtype)
+                if head.is_seekable and not untyped:
+                    scan.parts.extend(csv_files.split_file(head))
+                    continue
+                for part, text in csv_files.scan_file(head, raw, options, cache):
+                    scan.parts.append(part)
+                    waiting.append(text.select(untyped))
+                    waiting_bytes += part.decoded_bytes
+                    if waiting_bytes >= MERGED_BYTES:
+                        scan += _summarize_tables(waiting, options)
+                        waiting = []
+                        waiting_bytes = 0.0
+        return scan + _summarize_tables(waiting, options)
 
 
-def _list_untyped(head: CsvPart, options: CsvOptions, dtype: object) -> set[str]:
-    return set(head.columns).difference(_collect_given_dtypes(dtype, head.columns, options))
+def _list_untyped(head: CsvPart, options: CsvOptions, dtype: object) -> list[str]:
+    typed = _collect_given_dtypes(dtype, head.columns, options)
+    return [name for name in head.columns if name not in typed]
 
 
 def _summarize_tables(tables: Sequence[pa.Table], options: CsvOptions) -> _CsvScan:
@@ -572,7 +615,7 @@ def _choose_csv_types(
     for name in summaries:
         if lacking := [file for file in files if lacks(file, name)]:
             summaries[name] += _summarize_folders(lacking, name, options.missing)
-    are_commas_separators = all(head.sep == "," for head in scan.heads)
+    are_commas_separators = all(head.dialect.sep == "," for head in scan.heads)
     types, doubts = choose_types(summaries, options, are_commas_separators)
     if not options.quotes_values:
         doubts = dict.fromkeys(doubts, "it resembles numbers or dates; read_frame tells why")
@@ -606,6 +649,7 @@ def _open_parquet(
     filtering: dict[str, Any] = {
         "row_filter": row_filter,
         "filter_schema": parquet.make_filter_schema(schema, exact, row_filter.columns),
+        "cache": DecodedParts(),
     }
     parts = [part for footer in footers for part in footer.parts]
     partitions, divisions = plan_partitions(parts, part_bytes)

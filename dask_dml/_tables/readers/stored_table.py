@@ -11,10 +11,10 @@ import pandas as pd
 
 from dask_dml._partitions.collections.base_dataset import BaseDataset
 from dask_dml._partitions.values.filters import RowFilter
-from dask_dml._storage.remote_access import options_of
 from dask_dml._tables.readers.listing import SUFFIXES, has_file, is_glob, plain_suffix
 from dask_dml._utils.objects import get_library
 from dask_dml._utils.paths import without_secrets
+from dask_dml._utils.remote_access import options_of
 from dask_dml.errors import IngestError
 
 if TYPE_CHECKING:

@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
+import json
 import posixpath
 import re
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from dataclasses import replace
+from urllib.parse import unquote
 
-from dask_dml._partitions.collections.file_parts import File
+from dask_dml._partitions.collections.file_parts import File, map_files
 from dask_dml.errors import IngestError
 
 DELTA_LOG = "_delta_log"
+_SPARK_LOG = "_spark_metadata"
 EXPORT_ADVICE = "export its current rows to plain Parquet files, with Spark for example"
 # For each format, a pattern for the paths of its metadata, and what to do.
 _FORMATS = {
     "Delta": (rf"/{DELTA_LOG}(/|$)", "pass the table's own folder, and filter its rows"),
+    "Spark stream": (rf"/{_SPARK_LOG}(/|$)", "pass the stream's own folder, and filter its rows"),
     "Hudi": (r"/\.hoodie", EXPORT_ADVICE),
     "Iceberg": (r"/metadata/[^/]+\.metadata\.json(\.gz)?$", EXPORT_ADVICE),
 }
@@ -35,12 +40,45 @@ def refuse_versioned_tables(source: File, files: Sequence[File], listed: Iterabl
                 )
 
 
+def select_committed(
+    folder: File, files: Sequence[File], listed: Iterable[str]
+) -> list[File] | None:
+    """Return the files that a Spark stream has committed to a folder, or None if it is no stream's.
+
+    The log has a file for each batch. One with the suffix ".compact" repeats all earlier ones.
+    """
+    is_batch = re.compile(rf"{re.escape(folder.path.rstrip('/'))}/{_SPARK_LOG}/(\d+)(\.compact)?")
+    batches = sorted(filter(None, map(is_batch.fullmatch, listed)), key=lambda batch: int(batch[1]))
+    if not batches:
+        return None
+    first = max((number for number, batch in enumerate(batches) if batch[2]), default=0)
+    logs = [
+        replace(folder, path=batch[0], url=f"{folder.url}/{_SPARK_LOG}")
+        for batch in batches[first:]
+    ]
+    names = set[str]()
+    for log, content in zip(logs, map_files(File.download, logs), strict=True):
+        with log.explain_errors():
+            _version, *lines = content.splitlines()
+            # Spark's names are unique, and stay so if the folder is moved.
+            names.update(unquote(posixpath.basename(json.loads(line)["path"])) for line in lines)
+    committed = [file for file in files if posixpath.basename(file.path) in names]
+    if missing := names.difference(posixpath.basename(file.path) for file in committed):
+        raise IngestError(
+            f"{min(missing)} is in the log of the Spark stream {folder.url}, but not in its "
+            f"folder: restore it, or delete {_SPARK_LOG} to read all files that are there"
+        )
+    return committed
+
+
 def _list_metadata_above(file: File) -> list[str]:
     filesystem = file.filesystem
     root = re.sub(r"(/[^/]+=[^/]*)+$", "", posixpath.dirname(file.path))  # without the partitions
     paths: list[str] = []
     with suppress(OSError):  # Credentials are often limited to one prefix of a bucket.
-        paths += filter(filesystem.exists, [f"{root}/{DELTA_LOG}", f"{root}/.hoodie"])
+        paths += filter(
+            filesystem.exists, [f"{root}/{log}" for log in (DELTA_LOG, _SPARK_LOG, ".hoodie")]
+        )
         if root.endswith("/data"):
             paths += filesystem.ls(f"{posixpath.dirname(root)}/metadata", detail=False)
     return paths

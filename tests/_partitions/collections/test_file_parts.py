@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import shutil
+from unittest.mock import patch
+
+import dask
 import dask.dataframe as dd
 import numpy as np
 import pandas as pd
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
+from support.clusters import wait_until
 
 import dask_dml as dml
-from dask_dml.errors import DataWarning, IngestError
+from dask_dml.errors import IngestError
 
 
 def test_partitions_are_limited_by_the_size_of_decoded_values(tmp_path, monkeypatch):
@@ -95,12 +100,51 @@ def test_csv_partitions_take_the_memory_that_was_asked_for(tmp_path, columns, is
     assert len(frame) == len(rows)
 
 
+@pytest.mark.parametrize("limit", ["auto", "50 kB", 0])
 @pytest.mark.parametrize("name", ["a.parquet", "a.csv.gz"])
-def test_a_file_that_cannot_be_split_to_the_size_is_named(tmp_path, name):
-    rows = make_log().to_pandas()
+def test_a_row_group_and_a_compressed_file_are_split_too(tmp_path, monkeypatch, name, limit):
+    monkeypatch.setattr("dask_dml._tables.readers.csv.PART_BYTES", 1_000)
+    monkeypatch.setattr("dask_dml._tables.readers.csv_stream._BLOCK_BYTES", 70_000)
+    rows = make_log(n_rows=3_000).to_pandas()
     (rows.to_parquet if name == "a.parquet" else rows.to_csv)(tmp_path / name, index=False)
-    with pytest.warns(DataWarning, match=f"{name} has partitions .* as large as partition_size"):
-        dml.read_frame(tmp_path, partition_size="100 kB")
+    with dask.config.set({"dml.cache.limit": limit, "dml.cache.directory": tmp_path / "cache"}):
+        frame = dml.read_frame(tmp_path / name, partition_size="100 kB")
+    shutil.rmtree(tmp_path / "cache", ignore_errors=True)
+    assert 40_000 < frame.memory_usage_per_partition(deep=True).max().compute() < 110_000
+    pd.testing.assert_frame_equal(frame.compute(), rows, check_dtype=False)
+
+
+@pytest.mark.parametrize("kind", ["categories", "lists"])
+def test_the_pieces_of_a_row_group_keep_their_types_and_their_index(tmp_path, kind):
+    rows = make_log(kind, n_rows=2_000).to_pandas().set_axis(pd.RangeIndex(5, 4_005, 2, name="n"))
+    rows.to_parquet(tmp_path / "a.parquet")
+    pieces = dml.read_frame(tmp_path, partition_size="100 kB", filters=[("digit", ">", 2)])
+    whole = dml.read_frame(tmp_path, filters=[("digit", ">", 2)])
+    assert pieces.npartitions > whole.npartitions
+    pd.testing.assert_frame_equal(pieces.compute(), whole.compute(), check_categorical=False)
+
+
+def test_a_row_group_is_decoded_once_for_all_of_its_pieces(tmp_path, monkeypatch):
+    pq.write_table(make_log(n_rows=2_000), tmp_path / "a.parquet")
+    monkeypatch.setattr("dask_dml._tables.readers.decoded_parts.IDLE_S", 0.5)
+    with dask.config.set({"dml.cache.directory": tmp_path / "cache"}):
+        frame = dml.read_frame(tmp_path / "a.parquet", partition_size="100 kB")
+    decode = pq.ParquetFile.iter_batches
+    with patch.object(pq.ParquetFile, "iter_batches", autospec=True, side_effect=decode) as decoder:
+        frame.compute()
+    assert decoder.call_count == len(frame.columns)
+    wait_until(lambda: not any((tmp_path / "cache").iterdir()), "the parts are removed")
+
+
+def test_an_enum_is_text(tmp_path):
+    path = tmp_path / "a.parquet"
+    pq.write_table(pa.table({"plan": ["BASIC", "GOLD"]}), path, store_schema=False)
+    # Arrow cannot write this type, so both annotations are changed from STRING.
+    path.write_bytes(path.read_bytes().replace(b"plan\x25\x00\x4c\x1c", b"plan\x25\x08\x4c\x4c"))
+    assert pq.ParquetFile(path).schema.column(0).logical_type.type == "ENUM"
+    assert dml.read_frame(path, filters=[("plan", "==", "GOLD")])["plan"].compute().tolist() == [
+        "GOLD"
+    ]
 
 
 @pytest.mark.parametrize("size", [64, -1, "much", [10**6], float("nan")])

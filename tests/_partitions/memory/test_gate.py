@@ -1,6 +1,6 @@
-"""The gate admits as many blocks as the measured memory has room for, and never none."""
+"""The gate admits as many blocks as the memory has room for, and never none."""
 
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import suppress
 from threading import Barrier
 from types import SimpleNamespace
@@ -12,24 +12,25 @@ from support.clusters import DEADLINE_S
 
 import dask_dml as dml
 from dask_dml._partitions.collections.compute import compute, compute_tasks
-from dask_dml._partitions.memory.buffer_manager import BufferManager, MemoryGate, requeue_as
+from dask_dml._partitions.memory.buffer_manager import BufferManager, MemoryGate, Need, requeue
 
 MB = 10**6
+READ = Need("read")
 
 
 @pytest.fixture
 def gauge():
-    return SimpleNamespace(used_bytes=300 * MB, ceiling_bytes=800 * MB, now_s=0.0)
+    return SimpleNamespace(used_bytes=300 * MB, ceiling_bytes=800 * MB)
 
 
 @pytest.fixture
 def gate(gauge):
-    return MemoryGate(gauge, clock=lambda: gauge.now_s)
+    return MemoryGate(gauge)
 
 
 def run_reads(gate, gauge, growth_bytes, n_times=10, n_at_once=1):
     for _ in range(n_times):
-        turns = [gate.start("read") for _ in range(n_at_once)]
+        turns = [gate.start(READ) for _ in range(n_at_once)]
         gauge.used_bytes += n_at_once * growth_bytes
         gate.observe()
         gauge.used_bytes -= n_at_once * growth_bytes
@@ -38,7 +39,7 @@ def run_reads(gate, gauge, growth_bytes, n_times=10, n_at_once=1):
 
 
 def count_reads(gate):
-    return gate.count_fitting(["read"] * 16)
+    return gate.count_fitting([READ] * 16)
 
 
 def give_up():
@@ -49,8 +50,8 @@ def give_up():
 def test_blocks_get_the_room_that_their_kind_took_at_its_peak(gate, gauge, n_at_once):
     run_reads(gate, gauge, 100 * MB, n_at_once=n_at_once)
     assert count_reads(gate) == 5
-    assert gate.count_fitting(["unknown"]) == 0
-    gate.start("read")
+    assert gate.count_fitting([Need("unknown")]) == 0
+    gate.start(READ)
     assert count_reads(gate) == 4
     gauge.used_bytes += 200 * MB
     assert count_reads(gate) == 2
@@ -66,31 +67,38 @@ def test_an_empty_first_block_does_not_admit_all_others(gate, gauge):
     assert count_reads(gate) == 1
 
 
-def test_only_blocks_that_ran_alone_show_that_less_room_will_do(gate, gauge):
+def test_small_blocks_do_not_lower_what_a_large_one_took(gate, gauge):
     run_reads(gate, gauge, 400 * MB, n_times=1)
-    run_reads(gate, gauge, MB, n_at_once=2)
-    assert count_reads(gate) == 1
     run_reads(gate, gauge, MB)
-    assert count_reads(gate) == 16
-
-
-def test_a_block_that_never_ends_does_not_hold_up_the_others_for_ever(gate, gauge):
-    gate.start("read")
-    assert not count_reads(gate)
-    gauge.now_s += 20.0
     assert count_reads(gate) == 1
-    gate.start("read")
-    assert not count_reads(gate)
+
+
+def test_a_read_gets_what_it_declares_whatever_others_took(gate, gauge):
+    assert gate.count_fitting([Need("read", 100 * MB, is_declared=True)] * 16) == 5
+    run_reads(gate, gauge, MB)
+    assert gate.count_fitting([Need("read", 300 * MB, is_declared=True)] * 16) == 1
+
+
+def test_a_task_keeps_the_room_that_it_declares_until_it_is_over(gate):
+    over = set()
+    gate.start(Need("read", 256 * MB), task="first")
+    gate.declare("first", 400 * MB, is_over=lambda: "first" in over)
+    assert gate.count_fitting([Need(None, 40 * MB, is_declared=True)] * 16) == 2
+    with ThreadPoolExecutor(1) as pool:
+        second = pool.submit(gate.declare, "second", 900 * MB, is_over=bool)
+        assert not wait([second], timeout=0.1).done
+        over.add("first")
+        second.result(DEADLINE_S)
 
 
 def test_one_thread_may_always_work_and_the_next_follows_it(gate, gauge):
     gauge.used_bytes = 2 * gauge.ceiling_bytes
-    gate.start("the task that runs these threads")
-    first = gate.wait_for_turn("read", give_up)
-    second = gate.wait_for_turn("read", give_up, previous=first)
+    gate.start(Need("the task that runs these threads"))
+    first = gate.wait_for_turn(READ, give_up)
+    second = gate.wait_for_turn(READ, give_up, previous=first)
     with pytest.raises(TimeoutError):
-        gate.wait_for_turn("read", give_up)
-    assert gate.wait_for_turn("read", while_waiting=lambda: gate.end(second))
+        gate.wait_for_turn(READ, give_up)
+    assert gate.wait_for_turn(READ, while_waiting=lambda: gate.end(second))
 
 
 def test_a_turn_includes_nested_work_and_ends_with_an_error():
@@ -155,7 +163,7 @@ def test_a_block_that_must_be_read_again_waits_for_room_as_a_read():
     def reread():
         with manager.take_turn("sum", while_waiting=give_up):
             steps.append("admitted")
-            requeue_as("read")
+            requeue(kind="read")
 
     steps = []
     with manager.take_turn("sum"), ThreadPoolExecutor(1) as pool:

@@ -14,7 +14,7 @@ from distributed.protocol import deserialize, serialize
 from fsspec.implementations.memory import MemoryFileSystem
 
 import dask_dml as dml
-from dask_dml._storage.remote_access import RetryingAccess, is_refused, is_transient
+from dask_dml._utils.remote_access import RetryingAccess, is_refused, is_transient
 from dask_dml.errors import IncompatibleError, StoreError
 from dask_dml.linear_model import Ridge
 
@@ -56,7 +56,7 @@ def answer():
 def vault(monkeypatch) -> str:
     """An empty place in a store that needs a key; pauses between calls are short."""
     fsspec.register_implementation("vault", VaultFileSystem, clobber=True)
-    monkeypatch.setattr("dask_dml._storage.remote_access._FIRST_PAUSE_S", 1e-4)
+    monkeypatch.setattr("dask_dml._utils.remote_access._FIRST_PAUSE_S", 1e-4)
     monkeypatch.setattr(VaultFileSystem, "n_away", 0)
     fsspec.filesystem("memory").store.clear()
     return "vault://lab"

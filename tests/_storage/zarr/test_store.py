@@ -250,6 +250,9 @@ ODD_ARRAYS = {
     "a type of values": lambda _, array: array.update(data_type="float7"),
     "no codecs": lambda _, array: array.pop("codecs"),
     "a billion chunks": lambda _, array: array.update(shape=[10**10, 4]),
+    "a huge chunk": lambda _, array: array["chunk_grid"]["configuration"].update(
+        chunk_shape=[10**10, 4]
+    ),
     "a version outside": lambda manifest, _: manifest.update(version="../other.zarr"),
     "an absolute version": lambda manifest, _: manifest.update(version="/tmp/other.zarr"),
     "a version that is no name": lambda manifest, _: manifest.update(version=["X"]),

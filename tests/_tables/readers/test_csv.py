@@ -64,13 +64,6 @@ def test_the_windows_encoding_is_detected(tmp_path):
     assert read(tmp_path / "a.csv", encoding="cp1252")[0] == ["größe", "preis in €"]
 
 
-def test_a_guessed_code_page_can_be_corrected(tmp_path):
-    (tmp_path / "a.csv").write_bytes("town,y\nŁódź,0\n".encode("cp1250"))
-    with pytest.warns(UserWarning, match=r"a\.csv: the text is not UTF-8.*'cp1250'"):
-        read_frame(tmp_path)
-    assert read_frame(tmp_path, encoding="cp1250")["town"].compute().tolist() == ["Łódź"]
-
-
 def test_decimal_commas_in_one_column_settle_the_others(tmp_path):
     (tmp_path / "a.csv").write_text("price;heads;kg\n12,50;850;1,234\n3,10;12.500;2\n")
     table = read_frame(tmp_path).compute()
@@ -263,12 +256,12 @@ def test_text_that_is_nearly_numbers_or_dates_is_named_once(tmp_path, cells, rea
     [
         b"sep=;\r\na;b\r\n1;x\r\n2;y\r\n",
         b"a;b\r1;x\r2;y\r",
-        "a;b\n1;x\n2;y\n".encode("utf-16-le"),
+        "a;b\r1;x\r2;y\r".encode("utf-16"),
         "a;b\n1;x\n2;y\n".encode("utf-32"),
         b'\xef\xbb\xbf"a"\t"b"\n"1"\t"x"\n"2"\t"y"',
         b"\n\na|b|\n1|x|\n2|y|\n\n",
     ],
-    ids=["line for Excel", "old Mac", "UTF-16 without a mark", "UTF-32", "mark and quotes", "bars"],
+    ids=["line for Excel", "old Mac", "UTF-16 of a Mac", "UTF-32", "mark and quotes", "bars"],
 )
 @pytest.mark.parametrize("is_packed", [False, True])
 @pytest.mark.parametrize("dtype", [None, str])

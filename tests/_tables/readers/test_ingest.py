@@ -373,9 +373,9 @@ def test_a_truncated_compressed_csv_is_refused(tmp_path):
         ingest(tmp_path / "a.csv.gz", MemoryStore(), **USE)
 
 
-def test_the_message_for_a_malformed_csv_has_arrows_reason(tmp_path):
+def test_the_message_for_a_malformed_csv_shows_the_short_row(tmp_path):
     (tmp_path / "a.csv").write_text("a,b,late\n1,2,0\n1,2\n")
-    with pytest.raises(IngestError, match=r"a\.csv cannot be read.*Expected 3 columns, got 2"):
+    with pytest.raises(IngestError, match=r"a\.csv .*have 3 values .* '1,2' has 2"):
         ingest(tmp_path / "a.csv", MemoryStore(), "late")
 
 
@@ -498,3 +498,9 @@ def test_csv_options_are_refused_for_other_sources(tmp_path):
     (tmp_path / "rows.txt").write_text("1 1:0.5\n0 1:2.0\n")
     with pytest.raises(IngestError, match="for CSV files, and source is svmlight"):
         ingest(tmp_path / "rows.txt", MemoryStore(), format="svmlight", decimal=",")
+
+
+def test_a_long_text_that_repeats_counts_in_each_of_its_rows():
+    replies = ["Thank you. " * 900 if n % 3 else f"see case {n}" for n in range(12_000)]
+    table = ingest(pd.DataFrame({"reply": replies, "hours": 1}), MemoryStore()).to_frame()
+    assert table.memory_usage_per_partition(deep=True).max().compute() < 40e6

@@ -1,15 +1,19 @@
 """Which files make up a table, on disk and in a bucket."""
 
+import json
 import sys
+from unittest.mock import patch
 
+import dask
 import fsspec
 import pandas as pd
 import pyarrow as pa
 import pytest
 from deltalake import DeltaTable, write_deltalake
+from support.slow_s3 import slow_bucket
 
 import dask_dml as dml
-from dask_dml.errors import DataWarning, IngestError
+from dask_dml.errors import DataWarning, IngestError, StoreError
 
 IN_BOTH_FORMATS = pytest.mark.parametrize("suffix", ["parquet", "csv"])
 
@@ -69,15 +73,71 @@ def test_a_link_to_a_folder_is_not_skipped_in_silence(tmp_path):
         assert read(tmp_path) == [0]
 
 
-def test_a_link_to_further_rows_must_be_listed(tmp_path):
-    put(f"{tmp_path}/table/rows.csv", 0)
-    put(f"{tmp_path}/archive/rows.csv", 1)
-    (tmp_path / "table/old").symlink_to(tmp_path / "archive")
-    with pytest.raises(IngestError, match=r"left out, in \S+old: ") as caught:
-        read(tmp_path / "table")
-    pattern = str(caught.value).split("'")[-2]
-    assert read(pattern) == [0]
-    assert read([pattern, tmp_path / "table/old"]) == [0, 1]
+def test_linked_folders_are_read_with_their_partitions(tmp_path):
+    put(f"{tmp_path}/table/day=1/rows.csv", 1)
+    put(f"{tmp_path}/archive/rows.csv", 0)
+    for name in ("day=0", ".hidden"):
+        (tmp_path / "table" / name).symlink_to(tmp_path / "archive")
+    table = dml.read_frame(tmp_path / "table").compute()
+    assert table.to_dict("list") == {"x": [0, 1], "day": [0, 1]}
+    assert read(tmp_path / "table/*/*.csv") == [0, 1]
+    (tmp_path / "archive/back").symlink_to(tmp_path / "table")
+    with pytest.warns(DataWarning, match=r"not read: \S+back\."):
+        assert read(tmp_path / "table") == [0, 1]
+
+
+def test_brackets_are_wildcards_only_if_nothing_has_that_name(root):
+    for value, name in enumerate(["a[1].csv", "a1.csv", "b2.csv", "[old]/c.csv", "o/c.csv"]):
+        put(f"{root}/{name}", value)
+    assert read(f"{root}/a[1].csv") == [0]
+    assert read(f"{root}/b[12].csv") == [2]
+    assert read(f"{root}/[old]") == read(f"{root}/[old]/*.csv") == [3]
+
+
+def test_parquet_files_need_no_suffix(root):
+    put(f"{root}/day=1/000000_0", 1)
+    assert read(root) == read(f"{root}/day=1/000000_0") == [1]
+    put(f"{root}/day=2/part-0.parquet", 2)
+    assert read(root) == [1, 2]
+    with fsspec.open(f"{root}/day=3/000000_0", "wb") as file:
+        file.write(b"3\x01text")
+    with pytest.raises(IngestError, match="left out, in 000000_0"):
+        read(root)
+
+
+def test_text_files_are_tables_if_they_are_named_or_alone(tmp_path):
+    (tmp_path / "README.txt").write_text("Our stock")
+    (tmp_path / "stock.txt").write_text("x\ty\n1\t2\n")
+    assert read(tmp_path) == read(tmp_path / "stock.txt") == [1]
+
+
+def test_a_spark_stream_has_only_the_files_that_it_has_committed(root):
+    for value in range(4):
+        put(f"{root}/day=1/part {value}.parquet", value)
+    for name, values in {"8": [0], "9.compact": [1], "10": [3]}.items():
+        entries = (json.dumps({"path": f"hdfs://a/day=1/part%20{n}.parquet"}) for n in values)
+        with fsspec.open(f"{root}/_spark_metadata/{name}", "w") as log:
+            log.write("\n".join(["v1", *entries]))
+    assert read(root) == [1, 3]
+    with pytest.raises(IngestError, match="Spark stream format"):
+        read(f"{root}/day=1")
+
+
+@pytest.mark.slow
+@IN_BOTH_FORMATS
+def test_a_throttled_bucket_is_waited_for(suffix):
+    options = {"config_kwargs": {"retries": {"max_attempts": 0}}}
+    with slow_bucket() as bucket, patch("s3fs.S3FileSystem.retries", 1):
+        put(f"{bucket.url}/table/a.{suffix}", 1)
+        failures = [True] * 3
+        bucket.loses_answer = lambda line: failures and failures.pop()
+        frame = dml.read_frame(f"{bucket.url}/table", storage_options=options)
+        failures += [True] * 3
+        assert len(frame.compute()) == 1
+        assert not failures
+        bucket.loses_answer = lambda line: True
+        with dask.config.set({"dml.store-wait": 0.3}), pytest.raises(StoreError, match="responded"):
+            dml.read_frame(f"{bucket.url}/table", storage_options=options)
 
 
 @pytest.mark.slow
@@ -124,6 +184,14 @@ def test_a_delta_table_names_the_extra_that_it_needs(lake, monkeypatch):
     monkeypatch.setitem(sys.modules, "deltalake", None)
     with pytest.raises(IngestError, match=r"orders is a Delta table.*pip install deltalake"):
         read(lake)
+
+
+def test_the_log_gives_the_value_of_a_partition_that_a_file_stores_too(tmp_path):
+    write_deltalake(tmp_path, pa.table({"x": [5], "shop": ["Lyon"]}), partition_by=["shop"])
+    (file,) = tmp_path.glob("*/*.parquet")
+    pd.DataFrame({"x": [5], "shop": ["Bonn"]}).to_parquet(file)
+    table = dml.read_frame(tmp_path, filters=[("shop", "==", "Lyon")]).compute()
+    assert table.to_dict("list") == {"x": [5], "shop": ["Lyon"]}
 
 
 def test_column_mapping_is_refused(tmp_path):

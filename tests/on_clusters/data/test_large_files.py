@@ -1,4 +1,4 @@
-"""Files that no worker can hold are refused by name, before a worker dies."""
+"""Files that no worker can hold: we split them, and refuse Dask's readers before a worker dies."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def fit_pipeline(X):
     return make_pipeline(TableVectorizer(), LogisticRegression()).fit(X.drop(columns="y"), X["y"])
 
 
-@pytest.mark.parametrize("read", [dml.read_frame, dd.read_parquet, read_with_arrow])
+@pytest.mark.parametrize("read", [dd.read_parquet, read_with_arrow])
 def test_calls_refuse_a_huge_row_group(client, folder, read):
     workers = workers_of(client)
     calls = [
@@ -65,32 +65,40 @@ def test_calls_refuse_a_huge_row_group(client, folder, read):
         lambda X: CountVectorizer().fit(X["id"]),
     ]
     for call in calls:
-        with pytest.raises(IngestError, match=r"row group 0 of .*huge\.parquet.*row_group_size="):
+        with pytest.raises(IngestError, match=r"row group 0 of .*huge\.parquet.*read_frame"):
             call(read(folder))
     assert workers_of(client) == workers
 
 
-@pytest.mark.parametrize("read", [dml.read_frame, dd.read_parquet])
-def test_columns_and_files_that_are_not_read_do_not_count(client, folder, read):
-    assert count_rows(read(folder).drop(columns="id")) == (10, N_ROWS)
-    assert count_rows(read(folder).partitions[0]) == (10,)
+def test_our_reader_splits_a_huge_row_group(client, folder):
+    workers = workers_of(client)
+    frame = dml.read_frame(folder)
+    assert (fit_pipeline(frame).predict(frame) == frame["y"]).sum().compute() == N_ROWS + 10
+    assert workers_of(client) == workers
+
+
+def test_columns_and_files_that_are_not_read_do_not_count(client, folder):
+    assert count_rows(dd.read_parquet(folder).drop(columns="id")) == (10, N_ROWS)
+    assert count_rows(dd.read_parquet(folder).partitions[0]) == (10,)
 
 
 def test_small_row_groups_are_refused_only_if_they_are_read_at_once(client, tmp_path):
     path = write_ids(tmp_path / "groups.parquet", N_ROWS, row_group_size=10_000)
-    with pytest.raises(IngestError, match=r"groups\.parquet.*split_row_groups=True"):
+    with pytest.raises(IngestError, match=r"groups\.parquet.*read_frame"):
         delayed_partitions(dd.read_parquet(path))
     assert len(delayed_partitions(dd.read_parquet(path, split_row_groups=True))) == 60
     assert count_rows(dml.read_frame(path)) == (30_000,) * 20
 
 
-def test_a_huge_compressed_file_is_refused(client, tmp_path):
+def test_only_our_reader_can_split_a_huge_compressed_file(client, tmp_path):
     path = tmp_path / "huge.csv.gz"
     rows = gzip.compress(b"".join(b"%s,%d\n" % (b"a" * 100, n) for n in range(10_000)))
     path.write_bytes(gzip.compress(b"id,x\n") + 1000 * rows)
-    for source in (path, dd.read_csv(path, blocksize=None), dml.read_frame(path, dtype=str)):
-        with pytest.raises(IngestError, match=r"huge\.csv\.gz.*Split it"):
-            TableVectorizer().fit(source)
+    with pytest.raises(IngestError, match=r"huge\.csv\.gz.*read_frame"):
+        TableVectorizer().fit(dd.read_csv(path, blocksize=None))
+    workers = workers_of(client)
+    assert dml.read_frame(path)["x"].sum().compute() == 1000 * sum(range(10_000))
+    assert workers_of(client) == workers
 
 
 def test_short_values_of_a_csv_file_count_with_their_parsed_size(client, tmp_path):
@@ -115,5 +123,5 @@ def test_an_error_about_memory_names_a_large_file_that_was_not_refused(client, t
             delayed_partitions(frame)
             raise ClusterError("workers died at their memory limit")
 
-    with pytest.raises(ClusterError, match=r"memory limit.*large\.parquet.*row_group_size="):
+    with pytest.raises(ClusterError, match=r"memory limit.*large\.parquet.*read_frame"):
         run_out_of_memory()

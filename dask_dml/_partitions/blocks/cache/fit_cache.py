@@ -131,6 +131,11 @@ def _create_unattended_store(settings: CacheSettings) -> BlockStore:
     return _create_store(settings, worker=None)
 
 
+def create_store(settings: CacheSettings) -> BlockStore:
+    """Create a store where this task's worker, or else this process, keeps its files."""
+    return _create_store(settings, get_worker() if is_in_task() else None)
+
+
 def _open_store(settings: CacheSettings, worker: Worker | None, opened: ExitStack) -> BlockStore:
     """Create a store, and have its process's memory watched until ``opened`` is closed."""
     store = opened.enter_context(closing(_create_store(settings, worker)))

@@ -41,6 +41,7 @@ from dask_dml.errors import IncompatibleError
 logger = logging.getLogger(__name__)
 
 _AUTO = "auto"
+_EXPENDABLE = "spare"
 _PAGE_FILE = "pages"
 _SMALL_PICKLE_BYTES = 2**16
 # A fit that cannot evict stops at this fraction of the ceiling, before Dask pauses it for good.
@@ -59,11 +60,16 @@ class CacheSettings(NamedTuple):
     is_shared: bool  # whether the workers of a machine may read each other's files
     is_single_pass: bool = False  # Then a file would cost more than it saves.
 
+    @property
+    def is_expendable(self) -> bool:
+        """Whether other stores remove this one's files when they lack room."""
+        return self.token.startswith(_EXPENDABLE)
+
     @classmethod
-    def from_config(cls, is_shared: bool) -> Self:
+    def from_config(cls, is_shared: bool, is_expendable: bool = False) -> Self:
         """Read ``dml.cache`` from Dask's configuration, for a new fit."""
         return cls(
-            token=uuid4().hex[:12],
+            token=(_EXPENDABLE if is_expendable else "") + uuid4().hex[:12],
             directory=read_setting("dml.cache.directory", _AUTO, _parse_directory),
             limit_bytes=read_setting("dml.cache.limit", _AUTO, _parse_limit),
             is_shared=is_shared,
@@ -374,6 +380,10 @@ class BlockStore:
                 return False
             if not self._folder.is_dir():
                 self._create_folder()
+            if self._explain_lack_of_room(nbytes) and not self.settings.is_expendable:
+                for folder in self._list_folders(f"{_EXPENDABLE}*"):
+                    shutil.rmtree(folder, ignore_errors=True)
+                self._count_other_stores()
             if reason := self._explain_lack_of_room(nbytes):
                 self._report(reason)
                 return False
@@ -398,14 +408,17 @@ class BlockStore:
     def _is_in_memory(self) -> bool:
         return is_in_memory_folder(self._folder)
 
-    def _create_folder(self) -> None:
-        self._remove_abandoned()
+    def _count_other_stores(self) -> None:
         with suppress(OSError):  # Another call may be removing its files.
             self._other_stores_bytes = sum(
                 file.stat().st_size
                 for file in self.parent.glob(f"dml-blocks-*-{os.getpid()}/*")
                 if self.settings.token not in file.parent.name
             )
+
+    def _create_folder(self) -> None:
+        self._remove_abandoned()
+        self._count_other_stores()
         try:
             self._folder.mkdir(mode=0o700, parents=True)
         except FileNotFoundError as error:

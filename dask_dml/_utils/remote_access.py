@@ -34,6 +34,7 @@ T = TypeVar("T")
 
 _FIRST_PAUSE_S = 0.2
 _LONGEST_PAUSE_S = 5.0
+_MAX_DOUBLINGS = 8
 _TRANSIENT_STATUSES = {408, 429, *range(500, 600)} - {501}
 _REFUSED_STATUSES = {401, 403}
 # Errors without an HTTP status are recognized by class name or errno name, because the client
@@ -76,30 +77,49 @@ class RetryingAccess:
         All requests share one deadline: ``wait_s`` after the store first stopped responding.
         Raises StoreError if the deadline passes, or if the store returns a permanent error.
         """
-        pause_s = _FIRST_PAUSE_S
         started_s = time.monotonic()
+        n_failures = 0
         while True:
             try:
-                result = await call()
+                return self._note_answer(await call())
             except Exception as error:  # noqa: BLE001 - chaining it would leak secrets
                 failure = error
-            else:
-                if self._outage_start_s is not None:
-                    logger.warning("%s is responding again", self.url)
-                    self._outage_start_s = None
-                return result
             if not is_transient(failure):
                 raise self.explain(failure)
-            deadline_s = self._note_outage(failure, started_s) + self._wait_s
-            remaining_s = deadline_s - time.monotonic()
-            if remaining_s <= 0.0:
-                raise StoreError(
-                    f"{self.url} has not responded for {self._wait_s:g} s "
-                    f"({self._describe(failure)}): try again when it does, or set dml.store-wait "
-                    "in Dask's configuration to wait longer"
-                )
-            await asyncio.sleep(min(pause_s, remaining_s))
-            pause_s = min(2.0 * pause_s, _LONGEST_PAUSE_S)
+            await asyncio.sleep(self._choose_pause_s(failure, started_s, n_failures))
+            n_failures += 1
+
+    def call(self, function: Callable[[], T]) -> T:
+        """Like `request`, for a function that blocks. Its permanent errors stay as they are."""
+        started_s = time.monotonic()
+        n_failures = 0
+        while True:
+            try:
+                return self._note_answer(function())
+            except Exception as error:
+                if not is_transient(error):
+                    raise
+                failure = error
+            time.sleep(self._choose_pause_s(failure, started_s, n_failures))
+            n_failures += 1
+
+    def _note_answer(self, answer: T) -> T:
+        if self._outage_start_s is not None:
+            logger.warning("%s is responding again", self.url)
+            self._outage_start_s = None
+        return answer
+
+    def _choose_pause_s(self, failure: Exception, started_s: float, n_earlier: int) -> float:
+        """Return how long a failed request waits, or raise StoreError after the deadline."""
+        remaining_s = self._note_outage(failure, started_s) + self._wait_s - time.monotonic()
+        if remaining_s <= 0.0:
+            raise StoreError(
+                f"{self.url} has not responded for {self._wait_s:g} s "
+                f"({self._describe(failure)}): try again when it does, or set dml.store-wait "
+                "in Dask's configuration to wait longer"
+            )
+        backoff_s = _FIRST_PAUSE_S * 2.0 ** min(n_earlier, _MAX_DOUBLINGS)
+        return min(backoff_s, _LONGEST_PAUSE_S, remaining_s)
 
     def _note_outage(self, failure: Exception, request_start_s: float) -> float:
         """Return when the current outage began, and log it if it is new."""
