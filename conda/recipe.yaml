@@ -29,10 +29,12 @@ requirements:
     - setuptools >=77
   run:
     - python >=3.11
+    - chardetng-py >=0.3.5,<0.4
     - click >=8.2,<9
     - cloudpickle >=3
     - dask >=2026.7,<2026.12
     - distributed >=2026.7,<2026.12
+    - python-duckdb >=2.0,<3
     - fsspec >=2025.3
     - google-crc32c >=1.6,<2
     - jinja2 >=3.1.2,<4

@@ -133,7 +133,7 @@ class HeldChunk:
 
     def read(self, names: Collection[str], load: BlockLoader | None = None) -> Fields:
         """Return at least these fields, from the source if necessary."""
-        with self._loading:
+        with self.store.manager.gate.holding(self._loading):
             if (values := self.peek(names)) is not None:
                 return values
         if (load := load or self.load) is None:
@@ -144,7 +144,7 @@ class HeldChunk:
             )
         # The blocks of a query that were in memory say nothing of what loading takes.
         requeue(kind=(self.store.settings.token, "load"))
-        with self._loading:
+        with self.store.manager.gate.holding(self._loading):
             if (values := self.peek(names)) is not None:  # Another thread was faster.
                 return values
             raw = load()

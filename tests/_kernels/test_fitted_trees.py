@@ -39,7 +39,7 @@ def list_uses(ensemble):
     return [
         lambda: ensemble.raw_predict(X[:3]),  # These walk down the trees.
         lambda: ensemble.raw_predict(X[:40]),  # These take moves.
-        lambda: compute_shap_values(ensemble, X[:3]),
+        lambda: compute_shap_values(ensemble, X[:3], range(1)),
     ]
 
 
@@ -98,7 +98,7 @@ def test_arrays_may_be_unaligned_and_read_only(model):
 
 def test_a_block_may_be_empty(model):
     assert model._ensemble.raw_predict(X[:0]).shape == (0, 1)
-    assert compute_shap_values(model._ensemble, X[:0]).shape == (0, 3, 1)
+    assert compute_shap_values(model._ensemble, X[:0], range(1)).shape == (0, 3, 1)
 
 
 def test_a_very_deep_tree_needs_no_deep_stack(model):

@@ -18,7 +18,7 @@ RECIPE = yaml.safe_load((ROOT / "conda" / "recipe.yaml").read_text("utf-8"))
 IMPORT = re.compile(r"^( *)(?:from|import) (\w+)[\w.]*(?: import | as \w+|  #|$)", re.MULTILINE)
 # These modules are themselves only imported by the feature that needs the extra.
 LAZY_MODULES = {"pacific_sst.py", "s3.py", "to_onnx.py"}
-CONDA_NAMES = {"msgpack": "msgpack-python"}
+CONDA_NAMES = {"duckdb": "python-duckdb", "msgpack": "msgpack-python"}
 
 
 def test_the_conda_recipe_has_the_version_and_dependencies_of_the_package():

@@ -65,6 +65,7 @@ class File:
     - ``table_schema``: the columns of the Delta table that it belongs to, if any.
     - ``deleted_rows``: its deletion vector in that table, if any; see `pack_mask`.
     - ``is_schema_only``: whether this is no file, but stands for a Delta table that has none.
+    - ``source_hash``: that of the URL that the user gave, which may also name an archive.
     """
 
     filesystem: fsspec.AbstractFileSystem
@@ -76,6 +77,7 @@ class File:
     table_schema: pa.Schema | None = None
     deleted_rows: bytes = field(default=b"", repr=False)
     is_schema_only: bool = False
+    source_hash: str = field(default="", compare=False, repr=False)
     access: RetryingAccess | None = field(default=None, compare=False, repr=False)
 
     def request(self, function: Callable[[], T]) -> T:

@@ -16,7 +16,7 @@ from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cache
 from itertools import accumulate
 from typing import Any, NamedTuple, Protocol
@@ -118,6 +118,7 @@ class Turn:
     task: Hashable = None  # the key of the task that it is for, if any
     # A read keeps its turn for the rest of its task, and this tells whether that has ended.
     is_over: Callable[[], bool] | None = None
+    thread: int = field(default_factory=threading.get_ident)  # that has started it
 
 
 class _BlockGrowth:
@@ -145,6 +146,7 @@ class MemoryGate:
         self._changed = threading.Condition()
         self._turns: set[Turn] = set()
         self._turns_of_threads: set[Turn] = set()
+        self._blocked_threads: set[int] = set()
         self._growths: defaultdict[Hashable, _BlockGrowth] = defaultdict(_BlockGrowth)
 
     def forget_growths(self) -> None:
@@ -189,7 +191,7 @@ class MemoryGate:
         with self._changed:
             # The thread keeps its place if it can, since it may still refer to its last block.
             self.end(previous)
-            while self._turns_of_threads and not self.count_fitting([need]):
+            while self._is_any_working(self._turns_of_threads) and not self.count_fitting([need]):
                 self._changed.wait(_RETRY_S)
                 while_waiting()
             turn = self.start(need)
@@ -204,9 +206,8 @@ class MemoryGate:
         with self._changed:
             own = next((turn for turn in self._turns if turn.task == task), None)
             need = Need(own and own.need.kind, n_bytes, is_declared=True)
-            while not self.count_fitting([need]) and any(
-                turn is not own and (turn.is_over or turn in self._turns_of_threads)
-                for turn in self._turns
+            while not self.count_fitting([need]) and self._is_any_working(
+                self._turns_of_threads | {turn for turn in self._turns - {own} if turn.is_over}
             ):
                 if own is not None and own.is_over:  # Two tasks must not wait for each other.
                     self.end(own)
@@ -214,6 +215,24 @@ class MemoryGate:
             self.end(own)
             self.start(need, task).is_over = is_over
             return need
+
+    def _is_any_working(self, turns: Iterable[Turn]) -> bool:
+        return any(turn.thread not in self._blocked_threads for turn in turns)
+
+    @contextmanager
+    def holding(self, lock: threading.Lock) -> Iterator[None]:
+        """Hold a lock around a read. Its holder must not wait for the turns that wait for it."""
+        thread = threading.get_ident()
+        if not lock.acquire(blocking=False):
+            self._blocked_threads.add(thread)
+            try:
+                lock.acquire()
+            finally:
+                self._blocked_threads.discard(thread)
+        try:
+            yield
+        finally:
+            lock.release()
 
     def end(self, turn: Turn | None) -> None:
         """End a block if it is in progress, and learn from it."""

@@ -106,8 +106,8 @@ def scan_file(
             encoding = part.encoding
             is_encoding_open = False
         table = _parse_as_text(_standardize(content, part), part)
-        has_earlier_rows = part.start > whole.start
-        if is_last and options.max_sniffed_rows is None and ends_in_totals(table, has_earlier_rows):
+        may_have_totals = is_last and options.max_sniffed_rows is None
+        if may_have_totals and ends_in_totals(table, _reread_before(part, whole, raw)):
             totals = ", ".join(column[-1].as_py() for column in table.columns)
             part = replace(part, totals=shorten_text(totals, _EXCERPT_CHARS))
             table = table[:-1]
@@ -115,6 +115,16 @@ def scan_file(
         if cache is not None:
             cache.put(name_part(part.file, part.start), table)
         yield part, table
+
+
+def _reread_before(last: CsvPart, whole: CsvPart, raw: IO[bytes]) -> Iterator[pa.Table]:
+    """Yield the text of a file's parts before the last one."""
+    if last.start > whole.start:
+        pieces = csv_stream.cut_at_rows(whole, raw, whole.part_bytes or PART_BYTES)
+        for byte_range, content, is_last in pieces:
+            if not is_last:
+                part = replace(byte_range, encoding=last.encoding)
+                yield _parse_as_text(_standardize(content, part), part)
 
 
 def read_csv(
@@ -273,6 +283,11 @@ def _parse(text: bytes, part: CsvPart, types: Mapping[str, ColumnType]) -> pa.Ta
             ),
         )
     except pa.ArrowInvalid as error:
+        if "conversion error to null" in str(error):
+            raise IngestError(
+                f"{part.file.url} has a value in a last column without a name: name that column, "
+                "or pass header=True with names=[...] for all columns"
+            ) from None
         _, is_irregular, details = str(error).partition("Expected ")
         if not is_irregular:
             raise

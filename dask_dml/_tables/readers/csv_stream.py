@@ -15,7 +15,7 @@ from zipfile import ZipFile
 import pyarrow as pa
 
 from dask_dml._partitions.collections.file_parts import CsvPart, Dialect, File
-from dask_dml._tables.readers.csv_text import locate_row_ends
+from dask_dml._tables.readers.csv_text import locate_row_ends, notice_backslashes
 from dask_dml._tables.readers.decoded_parts import DecodedParts, name_part
 from dask_dml._tables.readers.dialect import declared_encoding
 from dask_dml.errors import IngestError
@@ -135,6 +135,7 @@ def cut_at_rows(
     while True:
         n_wanted = max(part_bytes - 1, len(unfinished), 1)
         content = b"".join([unfinished, stream.read(n_wanted), _read_line(stream, file)])
+        whole = replace(whole, dialect=notice_backslashes(content, whole.dialect))
         if not stream.peek():
             yield replace(whole, start=start, end=start + len(content)), content, True
             return

@@ -24,9 +24,22 @@ def locate_row_ends(content: bytes, dialect: Dialect) -> NDArray[np.intp]:
     return np.asarray(line_ends[np.searchsorted(quotes, line_ends) % 2 == 0])
 
 
+def notice_backslashes(content: bytes, dialect: Dialect) -> Dialect:
+    """Return the dialect for rows that may be the first to escape a quote, as Spark does."""
+    if dialect.has_backslashes or dialect.quote != '"' or b"\\" not in content:
+        return dialect
+    # If this quote closed the field, a separator or another quote would follow.
+    escape = rb'(?<![^%(sep)b\n])"[^"]*+(?<=\\)"[^%(sep)b"\r\n]'
+    is_escaped = re.search(escape % {b"sep": re.escape(dialect.sep.encode())}, content)
+    return dialect._replace(has_backslashes=is_escaped is not None)
+
+
 def standardize(text: bytes, dialect: Dialect) -> bytes:
     """Return text without spaces before quotes, and without rows that look empty."""
     text = _move_padding(text, dialect)
+    if dialect.has_backslashes:  # Arrow would also drop those that escape nothing, as in "C:\temp".
+        symbols = re.escape(f"\\\r\n{dialect.sep}{dialect.quote}".encode())
+        text = re.sub(rb"\\([%b])?" % symbols, lambda match: b"\\" + (match[1] or b"\\"), text)
     fillers = f"{dialect.sep} \t".encode()
     characters = np.frombuffer(text, np.uint8)
     starts = np.append(0, np.flatnonzero(characters[:-1] == _NEWLINE) + 1)

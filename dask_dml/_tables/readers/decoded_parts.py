@@ -11,7 +11,7 @@ import hashlib
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -65,7 +65,7 @@ class DecodedParts:
     @contextmanager
     def decoding(self, name: str) -> Iterator[None]:
         """Keep other threads from decoding the same thing."""
-        with self._store.get_lock(name):
+        with nullcontext() if self.settings.limit_bytes == 0 else self._store.get_lock(name):
             yield
 
     @property
@@ -81,7 +81,7 @@ class DecodedParts:
 
 def name_part(file: File, *details: object) -> str:
     """Return a name for the cache, which any file system takes."""
-    return hashlib.sha256(repr((file.url, file.path, details)).encode()).hexdigest()[:32]
+    return hashlib.sha256(repr((file.source_hash, file.path, details)).encode()).hexdigest()[:32]
 
 
 def _close_when_idle(token: str) -> None:

@@ -111,7 +111,7 @@ def list_delta_files(folder: File, version: int | None, row_filter: RowFilter) -
 
 def _join(folder: File, name: str) -> File:
     url = f"{folder.url.rstrip('/')}/{name}"
-    return File(folder.filesystem, f"{folder.path}/{name}", url, access=folder.access)
+    return replace(folder, path=f"{folder.path}/{name}", url=url)
 
 
 @contextmanager

@@ -30,6 +30,8 @@ _SEPARATORS = ",;\t|"
 _SAMPLE_ROWS = 1_000
 _MAX_NUL_FRACTION = 0.002  # Half of that of random bytes. Databases let a few through.
 _MIN_ROWS = 6  # that show a column to have numbers
+_MAX_TITLE_ROWS = 20  # that a spreadsheet has filled up with separators
+_MAX_SKIPPED_ROWS = 100
 _GUESSED_BYTES = 2**16
 # The longer marks come first, since that of UTF-32 begins like that of UTF-16.
 _BYTE_ORDER_MARKS = {
@@ -45,6 +47,8 @@ _SEP_LINE = re.compile(rb"sep=(.)\r?\n")
 _ONE_CELL = re.compile(rb'("[^"]*"|[^,;\t|]+)[,;\t|]*\s*')
 _FRACTION = re.compile(r"[-+]?\d*[.,]\d+")
 _NUMBER = re.compile(r"[-+]?[.,]?\d.*")
+_FOREIGN_WORD = re.compile(rb"[\x80-\xff][A-Za-z\x80-\xff]|[A-Za-z][\x80-\xff]")
+_BLANKS = MISSING_MARKS | {"\\N"}  # as databases write them
 _YEAR = re.compile(r"(19|20)\d\d")
 
 
@@ -65,8 +69,11 @@ def declared_encoding(start: bytes) -> str:
 
 
 def guess_code_page(content: bytes) -> str:
-    """Return the likeliest encoding of text that is not UTF-8."""
-    telling = b"".join(line for line in content.splitlines(keepends=True) if not line.isascii())
+    """Return the likeliest encoding of text that is not UTF-8. A lone "£" tells nothing."""
+    foreign = (line for line in content.splitlines(keepends=True) if not line.isascii())
+    telling = b"".join(filter(_FOREIGN_WORD.search, foreign))
+    if not telling:
+        return "cp1252"
     name = chardetng_py.detect(telling[:_GUESSED_BYTES].rpartition(b"\n")[0] or telling)
     return codecs.lookup(_CODECS.get(name, name)).name
 
@@ -104,7 +111,7 @@ class Sniffer:
         if not sample:
             raise IngestError(f"{url} cannot be read: it is empty. Leave it out of the source")
         text = sample.decode(encoding)
-        sniffed = self._sniff(text, sep)
+        sniffed = self._sniff(text, sep or _find_european_separator(text))
         if sniffed is None:
             raise _explain_irregular_rows(text, sep or _SEPARATORS, url)
         dialect = _make_dialect(sniffed, text, options)
@@ -119,7 +126,7 @@ class Sniffer:
         if sep is None:
             _check_separator(text, table, dialect.sep, url)
         if above:
-            _check_lines_above(above[-1], table[0], sniffed.has_header, url)
+            _check_lines_above(above, table, sniffed.has_header, url)
         has_header = options.header
         if has_header is None:
             has_header = options.names is None
@@ -138,6 +145,8 @@ class Sniffer:
 
         options = self._options
         path = Path(self._folder.name, "sample.csv")
+        if not (options.quotechar or _has_single_quotes(text)):
+            text = text.replace("'", "_")  # One title such as 'Salem' would make them quotes.
         n_bytes = path.write_bytes(re.sub(r"\r\n?", "\n", text).encode())
         given = {"delim": sep, "quote": options.quotechar, "skip": options.skiprows and 0}
         settings: dict[str, Any] = without_none(given) | {
@@ -165,6 +174,19 @@ class _Sniffed(NamedTuple):
     has_header: bool
 
 
+def _has_single_quotes(text: str) -> bool:
+    """Whether most lines have a value in apostrophes, and none has one in quotation marks."""
+    n_quoted = len(re.findall(r"(?m)^(.*[,;\t|] *)?'.*'", text))
+    return 2 * n_quoted >= text.count("\n") and not re.search(r'(?m)(^|[,;\t|])"', text)
+
+
+def _find_european_separator(text: str) -> str | None:
+    """Return the separator of numbers with decimal commas, which DuckDB would split at those."""
+    first, _, rest = text.partition("\n")
+    has_only_numbers = "," not in first and re.fullmatch(r"[-+\d,;\t\seE]*", rest) is not None
+    return next((sep for sep in ";\t" if has_only_numbers and sep in first), None)
+
+
 def _take_sample(head: bytes, is_whole: bool, sep: str | None, options: CsvOptions) -> bytes:
     """Return the first rows, without the separators with which a spreadsheet fills empty cells."""
     separators = sep or _SEPARATORS
@@ -178,9 +200,13 @@ def _take_sample(head: bytes, is_whole: bool, sep: str | None, options: CsvOptio
     # Lines above the table have one cell, or an empty row below them.
     fillers = f"{separators}\r\n".encode()
     padded = list(takewhile(lambda row: row.rstrip(b"\r\n")[-1:] in fillers, rows))
+    first_full = next(filter(bytes.strip, rows[len(padded) :]), b"")
+    cells = re.split(f"[{re.escape(separators)}]", first_full.decode("latin-1").strip())
+    has_values = any(_NUMBER.fullmatch(cell) and not _YEAR.match(cell) for cell in cells)
+    may_be_header = bool(first_full) and not has_values and len(padded) <= _MAX_TITLE_ROWS
     is_followed_by_gap = False
-    for number in reversed(range(len(padded) if any(map(bytes.strip, rows[len(padded) :])) else 0)):
-        is_followed_by_gap |= not rows[number].strip()
+    for number in reversed(range(len(padded) if first_full else 0)):
+        is_followed_by_gap |= may_be_header and not rows[number].strip()
         if is_followed_by_gap or _ONE_CELL.fullmatch(rows[number]):
             rows[number] = rows[number].rstrip(fillers) + b"\n"
     filled = [row for row in rows if row.strip()]
@@ -254,8 +280,8 @@ def _explain_irregular_rows(text: str, separators: str, url: str) -> IngestError
     odd = next((row for row in rows[first_usual:] + rows if len(row) != n_usual), None)
     if odd is None:
         return IngestError(
-            f"{url} has quotation marks that do not enclose whole values: pass sep={sep!r} with "
-            "quotechar='\"', or with quotechar='' if the file quotes nothing"
+            f"{url} has quotation marks that do not enclose whole values: pass its separator, as "
+            f"in sep={sep!r} or sep=' ', with quotechar='\"', or quotechar='' if nothing is quoted"
         )
     return IngestError(
         f"{url} is cut off, or not a table: its rows have {n_usual} values between {sep!r}, but "
@@ -265,15 +291,28 @@ def _explain_irregular_rows(text: str, separators: str, url: str) -> IngestError
     )
 
 
-def _check_lines_above(last: list[str], first: list[str], is_header: bool, url: str) -> None:
-    """Raise IngestError if the last line that was skipped may be the header, or a row."""
+def _check_lines_above(
+    above: Sequence[list[str]], table: Sequence[list[str]], is_header: bool, url: str
+) -> None:
+    """Raise IngestError if the lines that were skipped may be the table, its header, or a row."""
+    last = above[-1]
+    first = table[0]
+    is_regular = len(last) > 1 and all(len(row) == len(last) for row in above)
+    are_most_rows = len(above) >= max(len(table), 2) and (is_regular or len(table) == 1)
+    if are_most_rows or len(above) > _MAX_SKIPPED_ROWS:
+        raise IngestError(
+            f"{url} has {len(above):,} lines that may be a table, and then a wider one, "
+            f"{shorten_text(', '.join(first))!r}: remove what is below the table, or pass "
+            "skiprows=... for lines above it, or another sep=..."
+        )
     lacks_one_name = len(last) == len(first) - 1 and not is_header and not _are_labels([first])
     is_nearly_full = sum(map(bool, last)) >= max(len(first) - 1, 3) and not last[0].startswith("#")
     if lacks_one_name or is_nearly_full:
         raise IngestError(
             f"{url} has {len(last)} names of columns, and {len(first)} values in its rows, such as "
             f"{first[0]!r} to {first[-1]!r}: write a name for each column, or pass skiprows=... "
-            "for the lines above the table, with names=[...] if it has no header"
+            "for the lines above the table, with names=[...] if it has no header, or another "
+            "sep=... if it has one column"
         )
 
 
@@ -292,7 +331,7 @@ def _check_header(
     is_like_others = not is_sniffed and (
         first == second or (has_numbers and not _are_labels(table))
     )
-    holds_values = has_fraction or is_like_others
+    holds_values = has_fraction or is_like_others or _is_shaped_like_values(table)
     excerpt = shorten_text(", ".join(first))
     if is_expected and holds_values:
         raise IngestError(
@@ -305,6 +344,24 @@ def _check_header(
             f"{url} seems to have a header, although names are given: {excerpt}. Pass header=True "
             "to replace it, or header=False if these are values"
         )
+
+
+def _is_shaped_like_values(table: Sequence[list[str]]) -> bool:
+    """Whether the first row looks like the others in all columns of numbers, dates or amounts.
+
+    To DuckDB, a cell such as "NULL" makes it a header, and so do dates that it does not know.
+    """
+    verdicts = []
+    for name, *values in zip(*table[:_MAX_TITLE_ROWS], strict=False):
+        shapes = {_mask_cell(value) for value in values if value not in _BLANKS}
+        has_numbers = shapes and all(re.match(r"\W*9", shape) for shape in shapes)
+        if has_numbers and name not in _BLANKS:
+            verdicts.append(_mask_cell(name) in shapes)
+    return bool(verdicts) and all(verdicts) and not _are_labels(table)
+
+
+def _mask_cell(cell: str) -> str:
+    return re.sub(r"[^\W\d]+", "a", re.sub(r"-?\d[\d.,]*", "9", cell))
 
 
 def _check_second_header(table: Sequence[list[str]], url: str) -> None:

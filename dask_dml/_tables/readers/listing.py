@@ -33,6 +33,7 @@ from dask_dml._partitions.values.filters import ALL_ROWS, RowFilter
 from dask_dml._partitions.values.parse_warnings import warn_of_data
 from dask_dml._tables.readers.delta import is_delta_table, list_delta_files
 from dask_dml._tables.readers.table_formats import refuse_versioned_tables, select_committed
+from dask_dml._utils.hashing import hash_value
 from dask_dml._utils.objects import list_few, shorten_text
 from dask_dml._utils.paths import without_secrets
 from dask_dml._utils.remote_access import RetryingAccess, explain_access_errors, options_of
@@ -185,7 +186,7 @@ def _locate(url: str, storage_options: Mapping[str, Any] | None) -> File:
         raise IngestError(without_secrets(f"{url} cannot be reached: {error}")) from error
     filesystem.invalidate_cache()
     access = RetryingAccess(url, options) if filesystem.async_impl else None
-    return File(filesystem, path, without_secrets(url), access=access)
+    return File(filesystem, path, without_secrets(url), source_hash=hash_value(url), access=access)
 
 
 def _list_source(
@@ -196,7 +197,7 @@ def _list_source(
     selection = _FoundFiles([])
     with explain_access_errors(source.url, filesystem.storage_options):
         if _is_pattern(source, source.path):
-            selection = _FoundFiles(_match_pattern(source))
+            selection = _match_pattern(source)
         elif _is_folder(source, status := _look_up(source)):
             if is_delta_table(source):
                 return _FoundFiles(list_delta_files(source, version, row_filter))
@@ -245,29 +246,38 @@ def _make_file(source: File, path: str, status: Mapping[str, Any]) -> File:
     return file.with_status(status)
 
 
-def _list_tree(source: File, root: str, depth: int | None = None) -> tuple[_Listing, list[str]]:
-    """List all below a folder, also in linked folders, and the links that would repeat rows."""
+def _list_tree(source: File, root: str, depth: int | None = None) -> _Listing:
+    """List all below a folder, also in linked folders."""
     filesystem = source.filesystem
     listing = dict(filesystem.find(root, maxdepth=depth, detail=True))
-    repeating = []
-    visited = [Path(root).resolve()]
+    followed = set()
     unchecked = sorted(listing)
     for path in unchecked:
         is_hidden = re.search(r"/(\.|_[^/=]*(/|$))", path.removeprefix(root))
         if is_hidden or not (listing[path].get("islink") and filesystem.isdir(path)):
             continue
         target = Path(path).resolve()
-        if any(target.is_relative_to(each) or each.is_relative_to(target) for each in visited):
-            repeating.append(path)
-            continue
-        visited.append(target)
-        linked = filesystem.find(path, maxdepth=depth, detail=True)
-        listing |= linked
-        unchecked += sorted(linked)
-    return listing, repeating
+        if target not in followed and not Path(path).parent.resolve().is_relative_to(target):
+            followed.add(target)
+            linked = filesystem.find(path, maxdepth=depth, detail=True)
+            listing |= linked
+            unchecked += sorted(linked)
+    return listing
 
 
-def _match_pattern(source: File) -> list[File]:
+def _without_repeats(files: list[File], listing: _Listing) -> _FoundFiles:
+    """Leave out the files that links to folders show a second time."""
+    links = tuple(f"{path}/" for path, status in listing.items() if status.get("islink"))
+    by_location: dict[Path, File] = {}
+    repeated = []
+    for file in sorted(files, key=lambda file: file.path.startswith(links)) if links else ():
+        path = Path(file.path)
+        if by_location.setdefault(path.parent.resolve() / path.name, file) is not file:
+            repeated.append(file.path)
+    return _FoundFiles(list(by_location.values()) if links else files, repeated)
+
+
+def _match_pattern(source: File) -> _FoundFiles:
     filesystem = source.filesystem
     folders = accumulate(source.path.split("/"), lambda above, name: f"{above}/{name}")
     *_, root = "", *takewhile(lambda folder: not _is_pattern(source, folder), folders)
@@ -277,19 +287,19 @@ def _match_pattern(source: File) -> list[File]:
         # An object store lists a whole tree faster than its folders, one after the other.
         is_unbounded = "**" in pattern or is_object_store(filesystem)
         depth = None if is_unbounded else n_levels + 2  # to see the log of a Delta table
-        tree, _ = _list_tree(source, root, depth)
+        tree = _list_tree(source, root, depth)
     else:
         tree = filesystem.glob(source.path, detail=True)
     matches = re.compile(glob_translate(glob.escape(root) + pattern)).match
     files = _discover(source, root, {path: tree[path] for path in filter(matches, tree)})
     refuse_versioned_tables(source, files, listed=tree)
-    return files
+    return _without_repeats(files, tree)
 
 
 def _read_folder(source: File, given_format: Format | None) -> _FoundFiles:
     """List a folder's tables. With a ``given_format``, files are read whatever their suffix."""
-    listing, repeating_links = _list_tree(source, source.path)
-    visible = _discover(source, source.path, listing)
+    listing = _list_tree(source, source.path)
+    visible, repeated = _without_repeats(_discover(source, source.path, listing), listing)
     if (committed := select_committed(source, visible, listing)) is not None:
         return _FoundFiles(committed)
     refuse_versioned_tables(source, visible, listed=listing)
@@ -313,14 +323,15 @@ def _read_folder(source: File, given_format: Format | None) -> _FoundFiles:
             "such files the format and suffix of the others. To read only the others, pass "
             f"the pattern {pattern!r}"
         )
-    return _FoundFiles(tables, skipped=[*repeating_links, *map(_get_name, doubtful), *underscored])
+    return _FoundFiles(tables, skipped=[*repeated, *map(_get_name, doubtful), *underscored])
 
 
 def _select_tables(files: Sequence[File]) -> list[File]:
     """Return the files of a folder that their suffix, or else their content, marks as tables."""
     tables = [file for file in files if file.path.lower().endswith((*SUFFIXES, *COMPRESSIONS))]
     possible = [file for file in files if _MAY_HOLD_ROWS.fullmatch(_get_name(file))]
-    bare = [file for file in possible if not plain_suffix(file.path) and not file.is_compressed]
+    copies = {file.path.rpartition(".")[0] for file in tables}
+    bare = [file for file in possible if "." not in _get_name(file) and file.path not in copies]
     tables += compress(bare, map_files(_is_parquet, bare))
     return tables or [file for file in possible if plain_suffix(file.path) == TEXT_SUFFIX]
 

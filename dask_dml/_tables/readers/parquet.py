@@ -402,7 +402,7 @@ def _read_piece(
     first = part.piece * part.piece_rows * len(names) // reader.metadata.row_group(group).num_rows
     columns = {}
     for name in [*names[first:], *names[:first]]:
-        key = name_part(part.file, group, name)
+        key = name_part(part.file, group, name, part.piece_rows)
         with cache.decoding(key):
             own = cache.get(f"{key}-{part.piece}")
             if own is None:

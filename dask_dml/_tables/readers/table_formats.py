@@ -8,6 +8,7 @@ import re
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from urllib.parse import unquote
 
 from dask_dml._partitions.collections.file_parts import File, map_files
@@ -52,23 +53,35 @@ def select_committed(
     if not batches:
         return None
     first = max((number for number, batch in enumerate(batches) if batch[2]), default=0)
+    first_number = int(batches[first][1]) if batches[first][2] else 0
+    if int(batches[-1][1]) - first_number != len(batches[first:]) - 1:
+        raise IngestError(
+            f"the log of the Spark stream {folder.url} lacks some batches: restore them, or delete "
+            f"{_SPARK_LOG} to read all files that are there"
+        )
     logs = [
         replace(folder, path=batch[0], url=f"{folder.url}/{_SPARK_LOG}")
         for batch in batches[first:]
     ]
     names = set[str]()
+    # The log has whole paths, of which only the partitions and the name stay if a folder is moved.
+    n_names = 1 + max((len(file.folders) for file in files), default=0)
     for log, content in zip(logs, map_files(File.download, logs), strict=True):
         with log.explain_errors():
             _version, *lines = content.splitlines()
-            # Spark's names are unique, and stay so if the folder is moved.
-            names.update(unquote(posixpath.basename(json.loads(line)["path"])) for line in lines)
-    committed = [file for file in files if posixpath.basename(file.path) in names]
-    if missing := names.difference(posixpath.basename(file.path) for file in committed):
+            paths = (unquote(json.loads(line)["path"]) for line in lines)
+            names.update(map(partial(_keep_last_names, n_names), paths))
+    committed = [file for file in files if _keep_last_names(n_names, file.path) in names]
+    if missing := names.difference(_keep_last_names(n_names, file.path) for file in committed):
         raise IngestError(
             f"{min(missing)} is in the log of the Spark stream {folder.url}, but not in its "
             f"folder: restore it, or delete {_SPARK_LOG} to read all files that are there"
         )
     return committed
+
+
+def _keep_last_names(n_names: int, path: str) -> str:
+    return "/".join(path.split("/")[-n_names:])
 
 
 def _list_metadata_above(file: File) -> list[str]:

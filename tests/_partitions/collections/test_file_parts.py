@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 from unittest.mock import patch
+from zipfile import ZipFile
 
 import dask
 import dask.dataframe as dd
@@ -163,3 +164,12 @@ def test_strings_of_a_large_dictionary_are_measured_too(tmp_path):
     table = pa.table({"page": pages * 8})
     pq.write_table(table, tmp_path / "a.parquet", row_group_size=len(pages))
     assert dml.read_frame(tmp_path, partition_size="5 MB").npartitions == 4
+
+
+def test_files_of_one_name_in_two_archives_keep_their_own_pieces(tmp_path):
+    for x in (1, 2):
+        with ZipFile(tmp_path / f"{x}.zip", "w") as archive:
+            archive.writestr("a.parquet", pd.DataFrame({"x": [x] * 3_000}).to_parquet())
+    urls = [f"zip://a.parquet::{tmp_path}/{x}.zip" for x in (1, 2)]
+    table = dml.read_frame(urls, partition_size=4_000).compute()
+    assert table["x"].value_counts().to_dict() == {1: 3_000, 2: 3_000}

@@ -2,7 +2,7 @@
 
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import suppress
-from threading import Barrier
+from threading import Barrier, Lock
 from types import SimpleNamespace
 
 import dask
@@ -171,3 +171,22 @@ def test_a_block_that_must_be_read_again_waits_for_room_as_a_read():
         with pytest.raises(TimeoutError):
             pool.submit(reread).result()
     assert steps == ["admitted"]
+
+
+def test_the_holder_of_a_lock_does_not_wait_for_a_turn_that_waits_for_the_lock(gate):
+    lock = Lock()
+    has_turn = Barrier(2, timeout=DEADLINE_S)
+
+    def load():
+        turn = gate.wait_for_turn(READ, give_up)
+        has_turn.wait()
+        with gate.holding(lock):
+            gate.end(turn)
+
+    with ThreadPoolExecutor(2) as pool, gate.holding(lock):
+        other = pool.submit(load)
+        has_turn.wait()
+        huge = Need("file", 900 * MB, is_declared=True)
+        turn = pool.submit(gate.wait_for_turn, huge, lambda: None).result(DEADLINE_S)
+    other.result()
+    assert turn.need == huge

@@ -79,8 +79,22 @@ def test_a_last_row_of_totals_is_left_out(read, last, size):
     assert table["amount"] == CLEAN["amount"]
 
 
-def test_a_row_that_is_only_named_total_stays(read):
-    assert read("firm,sales\nShell,380\nBP,240\nTotal,260\n")["sales"] == [380, 240, 260]
+@pytest.mark.parametrize(
+    ("text", "is_kept"),
+    [
+        ("firm,sales\nShell,380\nBP,240\nTotal,260\n", True),
+        ("id,name,price\n1,Colgate,3.5\n2,Crest,4.5\n3,Total Care,2.5\n", True),
+        ("title,gross\n" + "Film,1\n" * 500 + "Total Recall,261\n", True),
+        ("name,a,b\n" + "n,1,2\n" * 500 + ",500,1000\n", False),
+        ("item,amount\nA,$1.00\nB,$2.00\nTotal,$3.00\n", False),
+    ],
+    ids=["firm", "product", "film", "no label", "currency"],
+)
+@pytest.mark.filterwarnings("ignore:.*row of totals")
+def test_a_last_row_is_left_out_only_if_it_sums_the_whole_file(read, text, is_kept):
+    for size in (None, "2 kB"):
+        column, *_ = read(text, partition_size=size).values()
+        assert len(column) == text.count("\n") - 2 + is_kept
 
 
 @pytest.mark.parametrize(
@@ -91,9 +105,14 @@ def test_a_row_that_is_only_named_total_stays(read):
         ('a\tb\n1\t"Live at\n2\tx\n3\t12" single\n', ['"Live at', "x", '12" single']),
         ('a,b\n1,"x\n,\n  \ny"\n', ["x\n,\n  \ny"]),
         ("a,b\n#1,x\n2,y\n", ["x", "y"]),
+        ("a,b\n1,'Salem'\n2,x\n3,\"y, z\"\n", ["'Salem'", "x", "y, z"]),
+        ('a,b\n1,"x \\"y\\""\n2,C:\\temp\n', ['x "y"', "C:\\temp"]),
+        ("a,b\n" + "1,x\n" * 1_500 + '2,"27\\" wide, red"\n', ["x"] * 1_500 + ['27" wide, red']),
+        ("a;b\n1,5;2,5\n3,5;4,5\n", [2.5, 4.5]),
+        ("a,b,\nAnn,3,\nDi,5,\n,,\nBob,4,left\nCy,5,\n", [3, 5, 4, 5]),
         ("a,b\n1,cafe\u0301\n2,caf\u00e9\n", ["caf\u00e9"] * 2),
     ],
-    ids=["spaces", "backslashes", "no quoting", "empty lines", "no comments", "accents of macOS"],
+    ids=range(11),
 )
 def test_text_comes_back_as_it_was_meant(read, text, values):
     assert pd.Series(read(text)["b"]).fillna("").tolist() == values
@@ -117,6 +136,15 @@ TITLES = "a\tb\tc\n" + "1\tx\t2\n" * 1_500
 AMBIGUOUS = {
     "no header": (ROWS, "no header.*header=False", {"header": False}, 12),
     "no header, German": ("1,5;x\n2,5;y\n3;z\n", "no header", {"header": False}, 3),
+    "no header, a null": ("1,x,NULL\n2,y,3\n3,z,4\n", "no header", {"header": False}, 3),
+    "no header, a bank": ("1 May 2024,£1\n2 Feb 2024,£2\n", "no header", {"header": False}, 2),
+    "two tables": ("a,b\n1,2\n3,4\n\nx,y,z\n1,2,3\n", "may be a table", {"skiprows": 4}, 1),
+    "late note": (
+        "a,b,\n" + "1,x,\n" * 1_500 + "2,y,check\n",
+        "without a name",
+        {"header": True, "names": [*"abc"]},
+        1_501,
+    ),
     "two separators": ("a;b, m\nx;1,5\ny;2,5\n", "both ',' and ';'", {"sep": ";"}, 2),
     "units": (f"{HEADER},EUR,\n{ROWS}", "two rows", {"skiprows": 2, "names": [*"abc"]}, 12),
     "names of rows": ("amount,town\n" + ROWS, "2 names", {"skiprows": 1, "names": [*"abc"]}, 12),
@@ -142,10 +170,19 @@ def test_an_ambiguous_file_names_the_argument_that_reads_it(read, case):
         (np.random.default_rng(0).bytes(5_000), "binary"),
         (f"{HEADER}{ROWS}Source: us\n", "'Source: us' has 1"),
         (f"Title\n{HEADER}{ROWS}1,2\n{ROWS}", "'1,2' has 2"),
+        ("a,b\n1,2\n3,4\n\nSource: us, 2024, table 3\n", "remove what is below"),
         ('a,"b\n1,2\n3,4\n', "nothing closes"),
         ("a,b\n1," + "x" * 400_000, "a row of over"),
     ],
-    ids=["empty", "binary", "footer", "short row", "quote in the header", "huge field"],
+    ids=[
+        "empty",
+        "binary",
+        "footer",
+        "short row",
+        "wide footer",
+        "quote in the header",
+        "huge field",
+    ],
 )
 def test_what_is_no_table_is_refused_by_name(read, monkeypatch, content, message):
     monkeypatch.setattr("dask_dml._tables.readers.csv_stream.MAX_ROW_BYTES", 100_000)
@@ -170,6 +207,7 @@ def test_a_header_may_have_megabytes(read):
     ("towns", "encoding"),
     [
         (["Łódź", "Gdańsk", "Świnoujście"], "cp1250"),
+        (["£5", "£6"], "cp1252"),
         (["Москва", "Казань"], "cp1251"),
         (["東京都①", "さいたま"], "cp932"),
     ],

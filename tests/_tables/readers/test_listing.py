@@ -69,7 +69,7 @@ def test_no_partitions_are_merged_or_taken_for_missing(tmp_path, values):
 def test_a_link_to_a_folder_is_not_skipped_in_silence(tmp_path):
     put(f"{tmp_path}/a/rows.csv", 0)
     (tmp_path / "b").symlink_to("a")
-    with pytest.warns(DataWarning, match=r"not read: \S+b\."):
+    with pytest.warns(DataWarning, match=r"not read: \S+b/rows\.csv"):
         assert read(tmp_path) == [0]
 
 
@@ -82,8 +82,14 @@ def test_linked_folders_are_read_with_their_partitions(tmp_path):
     assert table.to_dict("list") == {"x": [0, 1], "day": [0, 1]}
     assert read(tmp_path / "table/*/*.csv") == [0, 1]
     (tmp_path / "archive/back").symlink_to(tmp_path / "table")
-    with pytest.warns(DataWarning, match=r"not read: \S+back\."):
+    with pytest.warns(DataWarning, match=r"not read: \S+back/day=1/rows\.csv"):
         assert read(tmp_path / "table") == [0, 1]
+
+
+def test_a_link_into_a_hidden_folder_repeats_nothing(tmp_path):
+    put(f"{tmp_path}/_raw/b/rows.csv", 1)
+    (tmp_path / "b").symlink_to(tmp_path / "_raw/b")
+    assert read(tmp_path) == read(tmp_path / "*/*.csv") == [1]
 
 
 def test_brackets_are_wildcards_only_if_nothing_has_that_name(root):
@@ -121,6 +127,10 @@ def test_a_spark_stream_has_only_the_files_that_it_has_committed(root):
     assert read(root) == [1, 3]
     with pytest.raises(IngestError, match="Spark stream format"):
         read(f"{root}/day=1")
+    with fsspec.open(f"{root}/_spark_metadata/12", "w") as log:
+        log.write("v1")
+    with pytest.raises(IngestError, match="lacks some batches"):
+        read(root)
 
 
 @pytest.mark.slow

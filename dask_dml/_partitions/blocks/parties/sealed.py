@@ -26,6 +26,7 @@ from distributed import get_worker
 from dask_dml._compat.distributed import convert_legacy_graph
 from dask_dml._partitions.blocks.block_source import merge_graphs
 from dask_dml._partitions.blocks.parties.access import granting_access
+from dask_dml._partitions.memory.buffer_manager import get_buffer_manager
 from dask_dml._utils.packing import call_packed, map_to_outputs, pack_node, packed_function
 
 _NOT_LOADED = object()
@@ -49,7 +50,7 @@ class Sealed:
 
     def open(self) -> object:
         """Return the value. The caller needs access to the party's data."""
-        with self._loading:
+        with get_buffer_manager().gate.holding(self._loading):
             if self._value is _NOT_LOADED:
                 self._value = dask.get(self.recipe, self.key, callbacks=())
         return self._value

@@ -112,7 +112,7 @@ class _ShuffleReader:
         self, group: int, block: int, store: BlockStore, inputs: Sequence[object]
     ) -> RawBlock:
         """Return the rows of a group that go to ``block``, from the cache if they are there."""
-        with store.get_lock(f"group-{group}"):
+        with store.manager.gate.holding(store.get_lock(f"group-{group}")):
             cached = store.peek(_name_piece(group, block))
             if cached is not None:
                 return RawBlock(*cached)
