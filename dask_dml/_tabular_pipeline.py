@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from sklearn.pipeline import Pipeline, make_pipeline
 
@@ -15,7 +15,12 @@ if TYPE_CHECKING:
 
 
 def tabular_pipeline(
-    estimator: Literal["classifier", "regressor"], *, runtime: Runtime | None = None
+    estimator: Literal["classifier", "regressor"],
+    *,
+    time: str | None = None,
+    groups: str | None = None,
+    runtime: Runtime | None = None,
+    **parameters: Any,
 ) -> Pipeline:
     """Return a pipeline of `TableVectorizer` and boosted trees that suits most tables.
 
@@ -27,9 +32,17 @@ def tabular_pipeline(
     ----------
     estimator : {"classifier", "regressor"}
         Whether the target has classes or amounts.
+    time : str, optional
+        A column of dates or numbers, if predictions are for later rows. Early stopping then
+        validates on the latest rows, and target means do not look ahead.
+    groups : str, optional
+        A column such as "customer", if predictions are for new ones. Early stopping and the folds
+        of target means then keep each group whole. The column is no feature.
     runtime : Runtime or None
         Where the trees are fitted. None uses the current Dask client if there is one, otherwise
         this process.
+    **parameters
+        Any others of `HistGradientBoostingClassifier` or its regressor, such as ``loss``.
 
     Returns
     -------
@@ -61,23 +74,24 @@ def tabular_pipeline(
         )
     has_classes = estimator == "classifier"
     trees = HistGradientBoostingClassifier if has_classes else HistGradientBoostingRegressor
+    tuned: dict[str, Any] = {
+        "learning_rate": 0.07,
+        "max_leaf_nodes": "auto",
+        "max_iter": 1000,
+        "min_samples_leaf": 5,
+        "l2_regularization": 3.0,
+        # This keeps the trees of settled classes small. Gains in amounts depend on their unit.
+        "min_gain_to_split": 0.01 if has_classes else 0.0,
+        "max_features": 0.35,
+        "max_thresholds": 4,
+        "early_stopping": True,
+        "validation_fraction": 0.2,
+        "n_iter_no_change": 20,
+        "tol": "auto",
+        "refit": False if parameters.get("warm_start") else "auto",
+    }
+    target_type: Any = "multiclass" if has_classes else "continuous"
     return make_pipeline(
-        TableVectorizer(for_trees=True, target_type="multiclass" if has_classes else "continuous"),
-        trees(
-            learning_rate=0.07,
-            max_leaf_nodes="auto",
-            max_iter=1000,
-            min_samples_leaf=5,
-            l2_regularization=3.0,
-            # This keeps the trees of settled classes small. Gains in amounts depend on their unit.
-            min_gain_to_split=0.01 if has_classes else 0.0,
-            max_features=0.35,
-            max_thresholds=4,
-            early_stopping=True,
-            validation_fraction=0.2,
-            n_iter_no_change=20,
-            tol="auto",
-            refit="auto",
-            runtime=runtime,
-        ),
+        TableVectorizer(for_trees=True, target_type=target_type, groups=groups, time=time),
+        trees(runtime=runtime, **tuned | parameters),
     )

@@ -34,6 +34,12 @@ from dask_dml._partitions.collections.dask_frames import (
     map_partitions,
     unchanged,
 )
+from dask_dml._partitions.values.origins import (
+    attach_record,
+    format_origins,
+    get_learned_record,
+    parse_origins,
+)
 from dask_dml._tables.encoding.branches import (
     BlockFormat,
     BranchOutput,
@@ -99,6 +105,19 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
     # When one-hot features are moved behind the numeric ones, this gives the position that each
     # output feature would have in scikit-learn. It is None if the output has no category codes.
     _order: NDArray[np.intp] | None = None
+
+    def fit_transform(self, X: Any, y: Any = None, **options: Any) -> Any:
+        """Fit the transformers, and join their features; see `fit` and `transform`."""
+        features = super().fit_transform(X, y, **options)
+        origins = {}
+        for branch, transformer, _ in self.transformers_:
+            prefix = f"{branch}__" if self.verbose_feature_names_out else ""
+            for step in flatten_pipeline(transformer):
+                for name, origin in parse_origins(get_learned_record(step)).items():
+                    columns = tuple(prefix + column for column in origin.columns)
+                    origins[prefix + name] = origin._replace(columns=columns, is_new=True)
+        attach_record(features, format_origins(origins) if origins else "")
+        return features
 
     def get_feature_names_out(self, input_features: ArrayLike | None = None) -> NDArray[np.object_]:
         """Return the output feature names; numeric features come before one-hot features."""

@@ -49,6 +49,8 @@ VECTORIZER_OPTIONS: dict[str, dict[str, Any]] = {
         "metavar": "COLUMN",
         "help": "Column whose groups or weeks share a fold of the target means, or None.",
     },
+    "groups": {"metavar": "COLUMN", "help": "Predictions are for new values of this column."},
+    "time": {"metavar": "COLUMN", "help": "Predictions are for later times of this column."},
     "splines": {"is_flag": True, "help": "Bin numbers and times, for non-linear effects."},
     "interactions": {"is_flag": True, "help": "Add features for pairs of columns that interact."},
     "on_mismatch": {

@@ -193,6 +193,8 @@ def fit_and_save(
         needed={
             "--categorical": categorical,
             "--encode": encodings,
+            "--groups": [vectorizer_options.get("groups")],
+            "--time": [vectorizer_options.get("time")],
             "--sample-weight": [sample_weight],
         },
     )

@@ -123,14 +123,6 @@ def as_checkpoint(checkpoint: Checkpoint | str | Path) -> Checkpoint:
     return checkpoint if isinstance(checkpoint, Checkpoint) else Checkpoint(checkpoint)
 
 
-def nest_checkpoint(checkpoint: Checkpoint | str | Path | None, name: str) -> Checkpoint | None:
-    """Return the checkpoint of a further fit, in a subfolder of that of the first."""
-    if checkpoint is None:
-        return None
-    outer = as_checkpoint(checkpoint)
-    return replace(outer, store=f"{str(outer.store).rstrip('/')}/{name}")
-
-
 class Progress(NamedTuple):
     """The solver state after a round, with the work done so far."""
 

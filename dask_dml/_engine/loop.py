@@ -204,8 +204,9 @@ def run_solver(
     untold: deque[RoundResult[object]] = deque()
     while not state.reason:
         # 2. Ask the solver for a query, and sum its answers over all blocks.
+        if driven.run_new_steps(state):
+            untold.clear()  # They are for a solver that has stopped.
         if not untold:
-            driven.run_new_steps(state)
             query = driven.ask(state)
             untold.extend(_divide_into_rounds(query, executor.run_round(query, n_rounds)))
         query_results.append(untold.popleft())
@@ -258,8 +259,8 @@ class _DrivenSolver(Generic[S]):
         self._run_id = run_id
         self._n_steps_done = 0
 
-    def run_new_steps(self, state: S) -> None:
-        """Run the solver's new `Step` objects, which cache values with each block.
+    def run_new_steps(self, state: S) -> bool:
+        """Run the solver's new `Step` objects, and return whether there were any.
 
         A step that is listed twice in a row runs only once.
         """
@@ -268,7 +269,9 @@ class _DrivenSolver(Generic[S]):
             is_repeat = number > 0 and steps[number] is steps[number - 1]
             if not is_repeat:
                 self._executor.derive(steps[number])
+        has_new = len(steps) > self._n_steps_done
         self._n_steps_done = len(steps)
+        return has_new
 
     def ask(self, state: S) -> Query[Any]:
         """Return the next query."""

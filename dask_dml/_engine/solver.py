@@ -218,27 +218,28 @@ class SequentialSolver(Solver[SequentialState]):
     """
 
     def __init__(self, first: Solver[Any], make_second: Callable[[Any], Solver[Any]]) -> None:
-        self._first = first
+        self.first_solver = first
+        self.uses_blas = first.uses_blas
         self._make_second = make_second
         self.second_solver: Solver[Any] | None = None
 
     def start(self) -> SequentialState:
-        return self._advance(self._first.start())
+        return self._advance(self.first_solver.start())
 
     def steps(self, state: SequentialState) -> Sequence[Step]:
-        steps = self._first.steps(state.first)
+        steps = self.first_solver.steps(state.first)
         if self.second_solver is None:
             return steps
         return [*steps, *self.second_solver.steps(state.second)]
 
     def ask(self, state: SequentialState) -> Query[Any]:
         if self.second_solver is None:
-            return self._first.ask(state.first)
+            return self.first_solver.ask(state.first)
         return self.second_solver.ask(state.second)
 
     def tell(self, state: SequentialState, query: Query[Any], answer: object) -> SequentialState:
         if self.second_solver is None:
-            return self._advance(self._first.tell(state.first, query, answer))
+            return self._advance(self.first_solver.tell(state.first, query, answer))
         second_state = self.second_solver.tell(state.second, query, answer)
         return SequentialState(first=state.first, second=second_state, **_base_fields(second_state))
 
@@ -253,7 +254,7 @@ class SequentialSolver(Solver[SequentialState]):
 
     def restore(self, stored: Encoded) -> SequentialState:
         encoded_fields = stored.split_record()
-        first_state = self._first.restore(encoded_fields["first"])
+        first_state = self.first_solver.restore(encoded_fields["first"])
         second_state = None
         if first_state.reason:
             self.second_solver = self._make_second(first_state)

@@ -45,6 +45,7 @@ from dask_dml._partitions.collections.indexing import PositionalIndexer
 from dask_dml._partitions.collections.row_order import check_row_order
 from dask_dml._partitions.values.dtypes import plain_values
 from dask_dml._partitions.values.names import default_names
+from dask_dml._partitions.values.origins import FeatureOrigin, get_record, parse_origins
 from dask_dml._partitions.values.targets import TargetKind, advise_on_text, check_offset
 from dask_dml._storage.parties.federated_dataset import (
     JoinedDataset,
@@ -52,6 +53,7 @@ from dask_dml._storage.parties.federated_dataset import (
     OwnedDataset,
     require_target,
 )
+from dask_dml._utils.objects import join_reprs
 from dask_dml.errors import DataError
 
 # The memory budget that is passed to `choose_grid`. Blocks get at most 1/32 of it, which is 8 MB.
@@ -131,6 +133,20 @@ def open_with_target(X: object, y: object) -> tuple[object, object]:
     if y not in table.columns:
         raise DataError(f"X has no column {y!r}: give y the name or the values of the target")
     return table.drop(columns=y), table[y]
+
+
+def get_column(table: Any, column: str, caller: str) -> Any:
+    """Return a column of a table or dataset, or raise an error that names the ``caller``."""
+    if isinstance(table, BaseDataset):
+        if column == table.target:
+            return table.y
+        table = table.to_frame()
+    names = getattr(table, "columns", ())
+    if column in names:
+        return table[column]
+    raise DataError(
+        f"{caller}: there is no such column in the table; it has {join_reprs(list(names)[:30])}"
+    )
 
 
 def get_parties(value: object) -> Parties | None:
@@ -238,6 +254,13 @@ class Rows:
     def names(self) -> list[str] | None:
         """The column names, or None if the columns are unnamed."""
         return self.container.names
+
+    @cached_property
+    def feature_origins(self) -> list[FeatureOrigin]:
+        """The origin of each feature, or nothing unless one of our transformers has told it."""
+        known = parse_origins(get_record(self.X))
+        names = self.names if known else None
+        return [known.get(name) or FeatureOrigin((name,)) for name in names or ()]
 
     @property
     def group_sizes(self) -> tuple[int, ...]:

@@ -34,6 +34,7 @@ from dask_dml._partitions.collections.dask_frames import (
     is_dask_frame,
 )
 from dask_dml._partitions.values.dtypes import as_pandas
+from dask_dml._partitions.values.origins import attach_record, get_record, parse_origins
 from dask_dml._storage.parties.federated_dataset import TransformedRows
 from dask_dml._utils.objects import get_library
 from dask_dml.errors import IncompatibleError
@@ -72,7 +73,9 @@ def _wrap_output(method: Callable[..., Any]) -> Callable[..., Any]:
         spare_workers()
         output = method(self, X, *args, **options)
         if isinstance(output, EncodedRows):
+            record = get_record(output)
             output = output.as_result_of(get_given_as(X))
+            attach_record(output, record)
         return in_container(output, X, self)
 
     return call
@@ -90,18 +93,31 @@ def in_container(output: object, X: object, transformer: TransformerMixin) -> ob
 
     Sparse or categorical output is converted to a DataFrame only if `set_output` requests one. The
     same applies if X is None, which means that the input was a list of documents.
+
+    Features that keep their names keep their origins, unless the output has a record of its own.
     """
+    wrapped = _wrap(output, X, transformer)
+    attach_record(wrapped, get_record(output) or get_record(X))
+    return wrapped
+
+
+def _wrap(output: object, X: object, transformer: TransformerMixin) -> object:
     library = get_output_library(transformer)
     is_frame_requested = library != "default"
     if is_dask_frame(output):
         return output
-    if is_frame(output) and is_frame(X) and not is_frame_requested:
+    if is_frame(output) and not is_frame_requested and (is_frame(X) or _needs_attrs(output)):
         return output
     if is_frame_requested:
         return _to_frame(output, X, library, transformer.get_feature_names_out())
     if _is_sparse(output) or getattr(transformer, "sparse_output", False) is True:
         return output
     return like_rows(output, X, transformer)
+
+
+def _needs_attrs(frame: object) -> bool:
+    """Whether features choose the validation rows. Other libraries' frames could lose that."""
+    return any(origin.chooses_validation for origin in parse_origins(get_record(frame)).values())
 
 
 def _is_sparse(output: object) -> bool:

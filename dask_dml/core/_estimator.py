@@ -310,7 +310,7 @@ class Estimator(FitsNearWorkers, Storable):
                 source = rows.source(self)
 
             def check_features(summary: DataSummary) -> None:
-                check_target_means(rows.names or (), rows.sample_weight, len(summary.classes))
+                check_target_means(rows.feature_origins, rows.sample_weight, len(summary.classes))
 
             with open_run(source, settings, resumption, plan_shuffle, cache) as run:
                 yield replace(run, on_summary=check_features)

@@ -99,6 +99,10 @@ class ForestObjective(NamedTuple):
     settings: ImpuritySettings
     cell_format: CellFormat
 
+    @property
+    def identity(self) -> bytes:
+        return self.baseline.tobytes()
+
 
 @dataclass(frozen=True, slots=True)
 class TargetRange(SumRecord):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from functools import partial
@@ -20,6 +20,7 @@ from dask_dml._distributed.first_read import Inspect, LoadedSource
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.executor import Executor
 from dask_dml._engine.query import Block
+from dask_dml._engine.solver import SequentialState, Solver
 from dask_dml._inputs.coordinates import check_coordinates
 from dask_dml._inputs.encoded_features import check_features_for_trees
 from dask_dml._inputs.raw_input import read_like_training, remember_raw_columns
@@ -41,6 +42,7 @@ from dask_dml._partitions.collections.dask_frames import (
     map_frame,
     map_paired_partitions,
 )
+from dask_dml._partitions.values.origins import FeatureOrigin
 from dask_dml._partitions.values.targets import check_offset
 from dask_dml._runtime.party_sums import PartySums, open_party_sums
 from dask_dml._runtime.runtime import Arrange, ColumnRequest
@@ -78,6 +80,7 @@ from dask_dml.ensemble._binning import (
     is_small_enough_to_fetch,
 )
 from dask_dml.ensemble._grower import TreeParameters
+from dask_dml.ensemble._holdout import Holdout
 from dask_dml.ensemble._party_bins import count_thresholds
 from dask_dml.ensemble._party_slices import TreeSlicing
 from dask_dml.ensemble._party_trees import BoostingAtParties, PartyBinners, predict_at_parties
@@ -87,7 +90,7 @@ from dask_dml.ensemble._shap import (
     compute_feature_importances,
     compute_shap_values,
 )
-from dask_dml.ensemble._solver import EnsembleSolver, EnsembleState, TrainingSetup
+from dask_dml.ensemble._solver import EnsembleState, TrainingSetup
 from dask_dml.errors import DataError, DataWarning, IncompatibleError
 
 if TYPE_CHECKING:
@@ -96,6 +99,9 @@ if TYPE_CHECKING:
 # The target must fit in float32, because gradients are stored with that dtype.
 _MAX_TARGET = float(np.finfo(np.float32).max)
 _OFFSET_COLUMN = "__offset__"
+# A forecast's time is no feature beside its year and month. A plain number gets so many bins,
+# which show the latest level, but single out no days.
+_TIME_BINS = 8
 
 
 class OutputTransform(NamedTuple):
@@ -109,9 +115,10 @@ class OutputTransform(NamedTuple):
 class TrainedEnsemble(NamedTuple):
     """A finished run of the solver, and the binned data that it ran on."""
 
-    solver: EnsembleSolver
+    solver: Solver[Any]
     state: EnsembleState
     source: Source
+    first_state: EnsembleState  # that before a refit, and otherwise the same
 
 
 @with_parameters
@@ -142,9 +149,11 @@ class TreeEstimator(RunParameters, Estimator):
         Monotonic constraint of each feature: 1 for increasing, -1 for decreasing and 0 for none. A
         dict maps feature names to constraints. Not supported for multiclass classification. A
         forest clips a leaf that would break a constraint, where scikit-learn's takes another split.
+        Other features that `TableVectorizer` has made of a constrained column are not used.
     warm_start : bool
         Whether to keep the trees of the previous fit and only grow the additional ones. The bins
         stay those of the first fit, so a warning names features whose new values lie outside them.
+        It is refused if a `TableVectorizer` has meanwhile learned another encoding.
     random_state : int, RandomState or None
         Seed for all random sampling. None is the same as 0, so fits are deterministic by default.
 
@@ -171,6 +180,7 @@ class TreeEstimator(RunParameters, Estimator):
     _max_iter_name: ClassVar[str] = "max_iter"
     _equal_width_fraction: ClassVar[float] = 0.0  # see `Binner.learn`
     _has_offset = False  # whether the model was fitted with an offset
+    _feature_versions = tuple[int, ...]()  # see `FeatureOrigin`
     _party_features = tuple[NDArray[np.intp], ...]()  # by party of `_ownership`
     _slicing = TreeSlicing
 
@@ -241,6 +251,8 @@ class TreeEstimator(RunParameters, Estimator):
                 trees[name] = values.astype(np.min_scalar_type(int(values.max(initial=0))))
         if self._party_features:
             state["party_features"] = list(self._party_features)
+        if self._feature_versions:
+            state["feature_versions"] = list(self._feature_versions)
         return state | {
             "baseline": self._ensemble.baseline,
             "bins": get_fields(self._ensemble.binner),
@@ -255,6 +267,7 @@ class TreeEstimator(RunParameters, Estimator):
         if self._slice_owner is not None:
             return
         self._party_features = tuple(state.get("party_features", ()))
+        self._feature_versions = tuple(state.get("feature_versions", ()))
         # `_state` has narrowed the dtypes. An empty `Trees` has the ones that the kernels need.
         trees = {
             name: state["trees"][name].astype(empty.dtype)
@@ -275,7 +288,11 @@ class TreeEstimator(RunParameters, Estimator):
         return open_rows(X._with_codes() if isinstance(X, BaseDataset) else X, y, sample_weight)
 
     def _grow(
-        self, rows: Rows, make_solver: Callable[[TrainingSetup], EnsembleSolver], **inputs: object
+        self,
+        rows: Rows,
+        make_solver: Callable[[TrainingSetup], Solver[Any]],
+        has_validation_set: bool = False,
+        **inputs: object,
     ) -> TrainedEnsemble:
         """Grow the trees, and set the fitted attributes that all ensembles share.
 
@@ -286,8 +303,7 @@ class TreeEstimator(RunParameters, Estimator):
         rows.disclose_bins(type(self).__name__)
         if rows.pinned_columns is not None:
             rows.pinned_columns._disclose_splits(type(self).__name__)
-        if rows.origin is None:  # The categories of a dataset reach the trees whole.
-            check_features_for_trees(rows.names or ())
+        check_features_for_trees(rows.feature_origins)
         with self._track_call() as call, ExitStack() as resources:
             call.begin("learning the columns")
             random_state = check_random_state(self.random_state or 0)
@@ -306,7 +322,9 @@ class TreeEstimator(RunParameters, Estimator):
                 return resources.enter_context(loading)
 
             encoded, categories = self._load_encoded(rows.X, table_meta, previous, load)
-            new_binner, n_outputs = self._learn_bins(rows, keep_loaded(encoded), seed)
+            new_binner, n_outputs, holdout = self._learn_bins(
+                rows, keep_loaded(encoded), seed, has_validation_set
+            )
             if previous is None:
                 initial = self._start_ensemble(rows, table_meta, new_binner)
             else:  # A warm start keeps its old bins and categories.
@@ -314,7 +332,7 @@ class TreeEstimator(RunParameters, Estimator):
                 initial = previous
             self._has_offset = rows.offset is not None
             self._record_owners(rows, call.history.run_id)
-            binned, adapt = bin_rows(rows, encoded, initial.binner, n_outputs)
+            binned, adapt = bin_rows(rows, encoded, initial.binner, n_outputs, holdout)
 
             inputs["the binning of X"] = get_fields(initial.binner)  # Blocks hold only the bins.
 
@@ -340,22 +358,24 @@ class TreeEstimator(RunParameters, Estimator):
                     initial=initial,
                     seed=seed,
                     run=run,
+                    has_holdout=holdout is not None,
                 )
                 solver = make_solver(setup)
                 spec = run.describe("trees", type(self._get_loss()).__name__)
                 # With `tol=0`, reaching `max_iter` counts as a normal end, not as a failure to
                 # converge. The estimator's own `tol` only controls early stopping.
                 spec = replace(spec, n_columns=initial.binner.n_features, tol=0.0)
-                state: EnsembleState
-                state, self.n_passes_ = run.train(solver, spec, summary)
+                last, self.n_passes_ = run.train(solver, spec, summary)
 
+        is_refitted = isinstance(last, SequentialState)
+        first_state, state = (last.first, last.second) if is_refitted else (last, last)
         # The run has recorded the width of the binned data, which is not that of X.
         self.n_features_in_ = initial.binner.n_features
         self.n_iter_ = state.n_iter
         self._ensemble = replace(initial, trees=state.trees, baseline=state.baseline)
         self._fitted_link = self._link
         self._warn_of_capped_depth(state.trees, summary.total.n_rows)
-        return TrainedEnsemble(solver, state, binned)
+        return TrainedEnsemble(solver, state, binned, first_state)
 
     def _warn_of_capped_depth(self, trees: Trees, n_rows: int) -> None:
         """Warn if a default number of leaves has ended a tree that `max_depth` lets grow on."""
@@ -386,9 +406,27 @@ class TreeEstimator(RunParameters, Estimator):
             self.is_categorical_ = detect_categorical_features(
                 rows.X, rows.names, self.categorical_features
             )
+            self._feature_versions = tuple(origin.version for origin in rows.feature_origins)
             return
+        self._check_same_encoding(rows.feature_origins)
         self._feature_schema.check_columns(table)
         self._check_offset(rows.offset, "fit with warm_start=True")
+
+    def _check_same_encoding(self, origins: Sequence[FeatureOrigin]) -> None:
+        """Refuse a warm start on features that no longer mean what they did to the old trees."""
+        old_versions = self._feature_versions or [0] * len(origins)
+        changed = {
+            origin.columns[0]: None
+            for origin, old_version in zip(origins, old_versions, strict=False)
+            if origin.version != old_version and (origin.is_new or self._feature_versions)
+        }
+        if changed:
+            raise IncompatibleError(
+                f"{type(self).__name__}(warm_start=True) continues trees that were grown on "
+                f"another encoding of [{shorten_reprs(list(changed))}]: keep the fitted vectorizer "
+                "by putting sklearn.frozen.FrozenEstimator(vectorizer) in its place before you fit "
+                "the pipeline again, or set warm_start=False and fit on all rows"
+            )
 
     def _load_encoded(
         self, X: object, table: Any, previous: Ensemble | None, load: Callable[..., LoadedSource]
@@ -454,8 +492,10 @@ class TreeEstimator(RunParameters, Estimator):
             )
         return self._ensemble
 
-    def _learn_bins(self, rows: Rows, source: Source, seed: int) -> tuple[Binner, int]:
-        """Learn the bin thresholds and the number of outputs, in one pass over the data."""
+    def _learn_bins(
+        self, rows: Rows, source: Source, seed: int, has_validation_set: bool
+    ) -> tuple[Binner, int, Holdout | None]:
+        """Learn the bins, the number of outputs and the validation rows, in one pass."""
         is_category = self.is_categorical_
         categorical_columns = (
             () if is_category is None else tuple(np.flatnonzero(is_category).tolist())
@@ -469,7 +509,7 @@ class TreeEstimator(RunParameters, Estimator):
         )
         if rows.pinned_columns is not None:
             # The outputs only limit the length of blocks, and those of parties are never cut.
-            return self._learn_bins_at_parties(rows.pinned_columns, source, query), 1
+            return self._learn_bins_at_parties(rows.pinned_columns, source, query), 1, None
         sample: BinningSample
         if isinstance(source, ArraySource):  # Data in memory is sampled as a single block.
             sample = query(Block(0, source.X, source.y, source.sample_weight))
@@ -487,8 +527,33 @@ class TreeEstimator(RunParameters, Estimator):
             names=source.feature_names,
             min_samples_leaf=self._count_leaf_rows(source),
             equal_width_fraction=self._equal_width_fraction,
+            fewer_bins=self._limit_bins(rows),
         )
-        return binner, sample.n_outputs
+        fraction = 0.0 if has_validation_set else self._get_validation_fraction(n_rows)
+        holdout = Holdout.choose(sample.rows, rows.feature_origins, fraction) if fraction else None
+        return binner, sample.n_outputs, holdout
+
+    def _get_validation_fraction(self, n_rows: int) -> float:
+        """Return the share of the training rows that is set aside."""
+        return 0.0
+
+    def _limit_bins(self, rows: Rows) -> dict[int, int]:
+        """Return how many bins some features get. With one, the trees cannot use a feature."""
+        origins = rows.feature_origins
+        names = rows.names or []
+        given = self.monotonic_cst
+        is_listed = given is not None and not isinstance(given, dict)
+        constraints = dict(zip(names, np.ravel(given), strict=False)) if is_listed else given or {}
+        limits = {}
+        for j, origin in enumerate(origins):
+            # The target mean of a price would rise and fall with it as it likes.
+            evades_constraint = any(map(constraints.get, origin.columns))
+            if origin.role == "holdout" or (evades_constraint and not constraints.get(names[j])):
+                limits[j] = 1
+            elif origin.role == "time":
+                has_date_parts = sum(each.columns == origin.columns for each in origins) > 1
+                limits[j] = 1 if has_date_parts else _TIME_BINS
+        return limits
 
     def _learn_bins_at_parties(
         self, dataset: OwnedDataset, source: Source, sample: SampleRows
@@ -745,11 +810,11 @@ class TreeRegressor(RegressorMixin, TreeEstimator):
 
 
 def bin_rows(
-    rows: Rows, source: Source, binner: Binner, n_outputs: int
+    rows: Rows, source: Source, binner: Binner, n_outputs: int, holdout: Holdout | None = None
 ) -> tuple[Source, Callable[[Executor], Executor]]:
     """Bin the source of ``rows``. Also return a function that adapts an executor of the result."""
     if rows.pinned_columns is None:
-        return bin_source(source, binner, n_outputs), lambda executor: executor
+        return bin_source(source, binner, n_outputs, holdout), lambda executor: executor
     binners = PartyBinners(binner, rows.pinned_columns)
     return binners.bin(source), partial(BoostingAtParties, binners=binners)
 

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
+from itertools import chain
 from operator import call
+from types import MappingProxyType
 from typing import Any, Self
 
 import dask.array as da
@@ -53,6 +55,8 @@ from dask_dml.ensemble._thresholds import BinSettings, learn_thresholds
 from dask_dml.errors import DataError
 
 _Mask = NDArray[np.bool_]
+# Tells for each row whether it is for training or for validation; see `Holdout`.
+ReadParts = Callable[[BlockMatrix], NDArray[np.int64]]
 
 # Bin thresholds are computed from a subsample of at most this many rows and this many bytes.
 _SAMPLE_ROWS = 200_000
@@ -297,12 +301,14 @@ class Binner:
         names: Sequence[str],
         min_samples_leaf: int = 1,
         equal_width_fraction: float = 0.0,
+        fewer_bins: Mapping[int, int] = MappingProxyType({}),
     ) -> Self:
         """Compute bin thresholds such that each bin holds about the same number of samples.
 
         A fraction of the thresholds can instead be spaced evenly, which resolves long tails.
         ``categories`` has the indices of the categorical features, and ``sample.categories`` their
         values, each of which gets a bin. Raises DataError if a feature has too many of them.
+        ``fewer_bins`` has lower limits for some features. One with a single bin is left out.
         """
         n_drawn = sample.rows.shape[0]
         min_samples = scale_to_sample(min_samples_leaf, n_drawn, sample.n_rows)
@@ -310,7 +316,12 @@ class Binner:
         thresholds = learn_thresholds(sample.rows, settings)
         for column, values in zip(categories, sample.categories, strict=True):
             thresholds[column] = values[~np.isnan(values)] + 0.0  # This turns -0.0 into 0.0.
-        return cls.from_thresholds(thresholds, categories, names)
+        for column, n_bins in fewer_bins.items():
+            fine = thresholds.pop(column, ())
+            if n_bins > 1 and len(fine):
+                kept = np.unique(np.arange(1, n_bins) * len(fine) // n_bins)
+                thresholds[column] = np.take(fine, kept)
+        return cls.from_thresholds(thresholds, [c for c in categories if c in thresholds], names)
 
     @classmethod
     def from_thresholds(
@@ -495,28 +506,34 @@ def is_small_enough_to_fetch(n_outputs: int, binned: Source) -> bool:
     return sum(binned.block_nbytes) + overhead_bytes <= read_small_bytes()
 
 
-def bin_source(source: Source, binner: Binner, n_outputs: int) -> Source:
+def bin_source(
+    source: Source, binner: Binner, n_outputs: int, read_parts: ReadParts | None = None
+) -> Source:
     """Return a source whose blocks hold binned data instead of the raw features.
 
-    In-memory data is binned immediately, and Dask collections are binned lazily. An offset travels
-    with the weights, as their second column; see `split_offset`. The more outputs a model has, the
+    In-memory data is binned immediately, and Dask collections are binned lazily. The offset and
+    the parts travel with the weights; see `split_row_values`. The more outputs a model has, the
     shorter the blocks are.
     """
     names = tuple(f"bin{i}" for i in range(binner.width))
     max_rows = math.ceil(_MAX_BLOCK_PREDICTIONS / n_outputs)
     if isinstance(source, ArraySource):
-        return _bin_in_memory(source, binner, names, max_rows)
+        return _bin_in_memory(source, binner, names, max_rows, read_parts)
     assert isinstance(source, DaskSource)
-    return _bin_lazily(source, binner, names, max_rows)
+    return _bin_lazily(source, binner, names, max_rows, read_parts)
 
 
 def _bin_in_memory(
-    source: ArraySource, binner: Binner, names: tuple[str, ...], max_rows: int
+    source: ArraySource,
+    binner: Binner,
+    names: tuple[str, ...],
+    max_rows: int,
+    read_parts: ReadParts | None,
 ) -> Source:
     bins = binner(source.X, n_cores())
     weight = source.sample_weight
-    if source.offset is not None:
-        weight = _join_offset(source.offset, weight)
+    if source.offset is not None or read_parts is not None:
+        weight = _join_row_values(read_parts, weight, source.offset, source.X)
     chunks = _choose_row_chunks(
         n_rows=len(source.y), n_values=bins.size, max_rows=min(max_rows, _BLOCK_ROWS)
     )
@@ -539,7 +556,11 @@ def _choose_row_chunks(n_rows: int, n_values: int, max_rows: int) -> tuple[int, 
 
 
 def _bin_lazily(
-    source: DaskSource, binner: Binner, names: tuple[str, ...], max_rows: int
+    source: DaskSource,
+    binner: Binner,
+    names: tuple[str, ...],
+    max_rows: int,
+    read_parts: ReadParts | None,
 ) -> Source:
     """Return a source that bins each chunk when it is read."""
     if source.columns.n_parts > 1:
@@ -552,7 +573,7 @@ def _bin_lazily(
     min_parts = min(max(sum(row_chunks) // _BLOCK_ROWS, _MIN_BLOCKS), MIN_PARTS)
     row_cost_bytes = binned_row_bytes + _ROW_OVERHEAD_BYTES
     fair_rows = choose_part_bytes(sum(row_chunks) * row_cost_bytes, min_parts) / row_cost_bytes
-    lazy_weight = _join_offset_lazily(source, row_chunks)
+    lazy_weight = _join_lazily(source, read_parts)
     return replace(
         source,
         parts=(map_to_bins(X, binner),),
@@ -579,34 +600,45 @@ def map_to_bins(X: da.Array, binner: Binner) -> da.Array:
     return bins
 
 
-def _join_offset_lazily(source: DaskSource, row_chunks: tuple[int, ...]) -> Any:
-    """Return the source's weights, with its offset as a second column if it has one."""
-    if source.offset is None:
+def _join_lazily(source: DaskSource, read_parts: ReadParts | None) -> Any:
+    """Apply `_join_row_values` to each chunk, if there is more than the weights."""
+    if source.offset is None and read_parts is None:
         return source.sample_weight
-    return da.map_blocks(
-        _join_offset,
-        source.offset,
-        source.sample_weight,
-        new_axis=1,
-        chunks=(row_chunks, (2,)),
-        meta=np.empty((0, 2)),
+    (X,) = source.parts
+    arguments = [(source.sample_weight, "i"), (source.offset, "i"), (read_parts and X, "ij")]
+    pairs = ((array, None if array is None else index) for array, index in arguments)
+    return da.blockwise(
+        partial(_join_row_values, read_parts),
+        "ik",
+        *chain.from_iterable(pairs),
+        new_axes={"k": 3 if read_parts else 2},
+        concatenate=False,
+        align_arrays=False,
+        meta=np.empty((0, 0)),
     )
 
 
-def _join_offset(offset: NDArray[Any], weight: NDArray[Any] | None) -> Array:
-    """Return the weights (ones if None) and the offset as the two columns of one array."""
-    weight = weights_or_ones(weight, len(offset))
-    return np.column_stack([weight, check_offset(offset, len(weight))])
+def _join_row_values(
+    read_parts: ReadParts | None, weight: NDArray[Any] | None, offset: Any, X: Any
+) -> Array:
+    """Return the columns of `split_row_values`. Dask passes X in a list."""
+    parts = [] if read_parts is None else [read_parts(X[0] if isinstance(X, list) else X)]
+    n_rows = len(parts[0] if parts else offset)
+    weight = weights_or_ones(weight, n_rows)
+    offset = np.full(n_rows, np.nan) if offset is None else check_offset(offset, len(weight))
+    return np.column_stack([weight, offset, *parts])
 
 
-def split_offset(columns: NDArray[Any] | None) -> tuple[Any, Array | None]:
-    """Return the weights and the offset of a binned block, given its ``sample_weight``.
+def split_row_values(columns: NDArray[Any] | None) -> tuple[Any, Array | None, Array | None]:
+    """Return the weights, offset and parts of a binned block, given its ``sample_weight``.
 
-    That array has a second column only if there is an offset. Either result may be None.
+    That array has these as its columns, as far as they are needed. Each result may be None.
     """
     if columns is None or columns.ndim == 1:
-        return columns, None
-    return columns[:, 0], np.array(columns[:, 1])
+        return columns, None, None
+    weight, offset, *parts = columns.T
+    has_offset = not (parts and np.isnan(offset).all())
+    return weight, np.array(offset) if has_offset else None, parts[0] if parts else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -617,7 +649,7 @@ class BinnedSummaryQuery(DataSummaryQuery):
 
     def __call__(self, block: Block) -> DataSummary:
         X = as_csr(block.X) if is_csr(block.X) else block.X
-        weight, _ = split_offset(block.sample_weight)
+        weight, _, _ = split_row_values(block.sample_weight)
         plain = block._replace(X=X, sample_weight=weight)
         # A bare `super()` does not work in a dataclass with slots.
         return DataSummaryQuery.__call__(self, plain)

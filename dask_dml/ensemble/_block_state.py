@@ -33,8 +33,9 @@ from dask_dml._partitions.blocks.cache.paging import PagedState, Swap
 from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml._utils.threads import holding
 from dask_dml._utils.typing import Array
-from dask_dml.ensemble._binning import BinLayout, split_offset
+from dask_dml.ensemble._binning import BinLayout, split_row_values
 from dask_dml.ensemble._grower import GrownTrees, Splits
+from dask_dml.ensemble._holdout import UNUSED, VALIDATION
 from dask_dml.ensemble._predictor import Trees
 from dask_dml.ensemble._thresholds import copy_columns
 
@@ -134,7 +135,8 @@ class InitBlockState(Step):
 
     A random ``validation_fraction`` of the samples is set aside as the validation set. The choice
     depends only on ``seed`` and on each row's index in the whole dataset. That index is computed
-    from ``row_chunks``, the number of rows in each block.
+    from ``row_chunks``, the number of rows in each block. If the block has parts, those choose the
+    validation set instead, without the ``unlearned_classes``.
     """
 
     kind: type[TreeBlockState]
@@ -143,6 +145,7 @@ class InitBlockState(Step):
     row_chunks: tuple[int, ...]
     validation_fraction: float = 0.0
     seed: int = 0
+    unlearned_classes: tuple[int, ...] = ()
 
     name = BLOCK_STATE
     reads = frozenset({"y", "sample_weight"})
@@ -151,9 +154,13 @@ class InitBlockState(Step):
     def __call__(self, block: Block) -> TreeBlockState:
         first = sum(self.row_chunks[: block.number])
         n_total = sum(self.row_chunks)
-        given_weight, offset = split_offset(block.sample_weight)
+        given_weight, offset, parts = split_row_values(block.sample_weight)
         target, weight, _ = self.encoder.encode(block.y, given_weight)
         is_validation = is_sampled(first, len(target), self.validation_fraction, self.seed)
+        if parts is not None and self.validation_fraction:
+            is_used = (parts != UNUSED) & ~np.isin(target, self.unlearned_classes)
+            is_validation = is_used & (parts == VALIDATION)
+            weight = weight * is_used
         samples = BlockSamples(
             first=first,
             n_total=n_total,
@@ -171,6 +178,10 @@ class EnsembleObjective(Protocol):
     @property
     def baseline(self) -> Array:
         """The raw prediction before the first tree, shape (K,)."""
+
+    @property
+    def identity(self) -> bytes:
+        """What tells the raw predictions of this ensemble from those of an earlier one."""
 
 
 @dataclass(frozen=True)
@@ -356,7 +367,7 @@ class TreeBlockState(PagedState):
         self.buffer_pool = _pools.setdefault("shared", BufferPool())
         self.n_finished = _INVALID  # number of trees included in `raw_predictions`
         self.raw_predictions = np.empty((0, 0))  # one row per output
-        self._baseline = b""  # the baseline that the raw predictions started from
+        self._identity = b""  # of the objective that the raw predictions belong to
         self._dense: DenseBins | None = None
         self._sparse: SparseBins | None = None
         self.n_splits = NOT_GROWING  # how many splits of the current trees have been applied
@@ -372,7 +383,7 @@ class TreeBlockState(PagedState):
         if self.predictions_lock.acquire(blocking=False):
             try:
                 if not self.is_paged:
-                    names = "n_finished", "_baseline", "raw_predictions"
+                    names = "n_finished", "_identity", "raw_predictions"
                     kept = deepcopy({name: getattr(self, name) for name in names})
                     return type(self), (self.samples, self.layout), kept
             finally:
@@ -488,7 +499,7 @@ class TreeBlockState(PagedState):
         is_ahead = n_applied > query.n_finished  # An old query has come late.
         if n_applied == _INVALID or is_ahead:
             self.raw_predictions = self._reset_raw_predictions(query.objective)
-            self._baseline = query.objective.baseline.tobytes()
+            self._identity = query.objective.identity
             n_applied = 0
         if n_applied < query.n_finished:
             self._add_trees(bins, query.trees, n_applied, query.objective)
@@ -510,10 +521,10 @@ class TreeBlockState(PagedState):
     def _count_applied_trees(self, query: StartTrees) -> int:
         """Return how many trees the raw predictions include, or `_INVALID` if they are unusable.
 
-        Predictions that started from another baseline than the query's are unusable too.
+        Those from another baseline, or from before a refit, are unusable too.
         """
-        has_same_baseline = self._baseline == query.objective.baseline.tobytes()
-        return self.n_finished if has_same_baseline else _INVALID
+        is_same_ensemble = self._identity == query.objective.identity
+        return self.n_finished if is_same_ensemble else _INVALID
 
     def _add_leaves(self, grown: GrownTrees) -> None:
         """Add the value of each leaf to the raw predictions of the samples that are in it."""

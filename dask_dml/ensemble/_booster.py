@@ -95,6 +95,7 @@ class BoostingSolver(EnsembleSolver):
         validation: Executor | None,
     ) -> None:
         super().__init__(setup, parameters, init_step, max_iter)
+        self._setup = setup
         self._objective = objective
         self._settings = settings
         self.stopping = stopping
@@ -131,6 +132,25 @@ class BoostingSolver(EnsembleSolver):
         )
         self._n_call_iterations = 1  # for which the next `GrowTrees` gets room
         self._trees_ahead = Trees.none()  # with those that it has grown, but not reported yet
+
+    def for_refit(self, n_iter: int) -> BoostingSolver:
+        """Return a solver that grows so many iterations anew, on all samples."""
+        return BoostingSolver(
+            self._setup,
+            parameters=self._parameters,
+            init_step=replace(self.init_step, validation_fraction=0.0),
+            max_iter=min(n_iter, self._max_iter),
+            objective=self._objective._replace(scorer=None, is_refit=True),
+            settings=self._settings,
+            stopping=EarlyStopping(
+                patience=0,
+                tol=0.0,
+                is_tol_relative=False,
+                initial_curve=self.stopping.initial_curve,
+                has_validation_set=False,
+            ),
+            validation=None,
+        )
 
     def start(self) -> EnsembleState:
         trees = self._initial.trees

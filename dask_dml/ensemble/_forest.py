@@ -54,7 +54,7 @@ from dask_dml.ensemble._baseline import round_mantissa
 from dask_dml.ensemble._binning import Binner
 from dask_dml.ensemble._block_state import InitBlockState
 from dask_dml.ensemble._grower import TreeParameters
-from dask_dml.ensemble._solver import TrainingSetup
+from dask_dml.ensemble._solver import EnsembleSolver, TrainingSetup
 from dask_dml.errors import DataError, DataWarning, IncompatibleError
 
 _MAX_FEATURES_RULES = {"sqrt": math.sqrt, "log2": math.log2}
@@ -450,7 +450,8 @@ def _choose_unit(total: float) -> float:
 
 def _predict_raw_out_of_bag(training: TrainedEnsemble) -> Any:
     """Return the raw out-of-bag predictions of the training data, (n, K); lazy if the data is."""
-    solver, state, source = training
+    solver, state, source, _ = training
+    assert isinstance(solver, EnsembleSolver)
     # With this query, a new block state predicts with all the finished trees.
     query = replace(solver.start_trees(state), last=None)
     if isinstance(source, ArraySource):

@@ -45,6 +45,11 @@ class BoostingObjective(NamedTuple):
     subsample: float
     seed: int
     scorer: BlockScorer | None  # computes the scores for early stopping, unless the loss is used
+    is_refit: bool = False
+
+    @property
+    def identity(self) -> bytes:
+        return self.baseline.tobytes() + bytes(self.is_refit)
 
     def get_subsample(self, iteration: int) -> Subsample | None:
         """Return which samples an iteration draws. `seed` itself selects the validation set."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Set
 from copy import copy
 from dataclasses import field, replace
 from functools import partial
@@ -13,15 +13,15 @@ from numbers import Integral
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self, get_args
 
 import numpy as np
-from sklearn.base import clone, is_classifier
+from sklearn.base import is_classifier
 from sklearn.metrics import get_scorer
 from sklearn.utils.validation import check_is_fitted
 
 from dask_dml._compat.sklearn import get_metric, is_passthrough_scorer, safe_indexing
-from dask_dml._engine.checkpoint import nest_checkpoint
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.executor import Executor
 from dask_dml._engine.query import Block
+from dask_dml._engine.solver import SequentialSolver
 from dask_dml._inputs.rows import Rows, open_rows
 from dask_dml._numerics.loss.losses import (
     CustomLoss,
@@ -32,10 +32,11 @@ from dask_dml._numerics.loss.losses import (
     make_regression_loss,
 )
 from dask_dml._numerics.matrix.sampling import rank_rows
-from dask_dml._partitions.blocks.block_source import Source
+from dask_dml._partitions.blocks.block_source import ArraySource, Source
 from dask_dml._partitions.collections.conversion import unwrap_array
 from dask_dml._partitions.collections.coordinates import check_same_coordinates
 from dask_dml._partitions.collections.dask_frames import as_predictions
+from dask_dml._partitions.values.origins import Role
 from dask_dml._partitions.values.targets import check_offset
 from dask_dml._runtime.supervision import supervised
 from dask_dml._utils.arrays import take_optional
@@ -87,8 +88,9 @@ from dask_dml.ensemble._gradients import (
     InteractionGroups,
     SplitSettings,
 )
+from dask_dml.ensemble._holdout import TRAINING, VALIDATION, CountParts, list_unlearned_classes
 from dask_dml.ensemble._predictor import Ensemble, Trees
-from dask_dml.ensemble._solver import TrainingSetup
+from dask_dml.ensemble._solver import EnsembleState, TrainingSetup
 from dask_dml.errors import DataError, DataWarning, FitError, IncompatibleError
 from dask_dml.metrics._scorer import (
     check_scorers_at_parties,
@@ -158,7 +160,8 @@ class BaseHistGradientBoosting(TreeEstimator):
     validation_fraction : float, int or None
         Fraction or number of the samples to set aside as a validation set, unless ``X_val`` is
         passed to `fit`. If None, early stopping uses the training set. Unlike in scikit-learn, each
-        sample is drawn on its own, so the size is approximate and the set is not stratified.
+        sample is drawn on its own, so the size is approximate and the set is not stratified. If
+        `TableVectorizer` was told of groups or a time, whole groups or the latest samples are.
     n_iter_no_change : int
         Stop early if none of the last ``n_iter_no_change`` iterations has improved on the score
         that was reached just before them.
@@ -167,8 +170,10 @@ class BaseHistGradientBoosting(TreeEstimator):
         plays no part in choosing the best iteration.
     refit : "auto" or bool
         Whether to fit again on all samples after early stopping has set some aside. "auto" does so
-        for up to 100,000 samples. The second fit has as many iterations for each sample as the
-        first one ran. The scores, the history and callbacks cover only the first.
+        for up to 100,000 samples, and always if the latest ones were set aside. The second fit has
+        as many iterations for each sample as the first one ran; twice as many for a forecast, and
+        for groups at most twice the best number. The scores cover only the first, and the history
+        has the rounds of both.
     verbose : int
         If positive, log the losses and scores every this many iterations. The lines go to stderr,
         unless `logging` has been configured.
@@ -277,30 +282,29 @@ class BaseHistGradientBoosting(TreeEstimator):
             validation.require_poolable("offset_val")
         self._check_scored_data(rows if validation is None else validation)
 
-        solver, state, source = self._grow(
+        solver, last_state, _, state = self._grow(
             rows,
             partial(self._make_solver, rows, validation),
+            has_validation_set=validation is not None,
             offset=offset,
             validation_set=[X_val, y_val, sample_weight_val, offset_val],
         )
+        if isinstance(solver, SequentialSolver):
+            solver = solver.first_solver
+            self._curve = np.full_like(last_state.curve, np.nan)  # That of the first is of no use.
+        else:
+            self._curve = state.curve
         assert isinstance(solver, BoostingSolver)
-        self.n_iter_ = solver.stopping.find_best_iteration(state.curve)
-        self._refuse_divergence(state.curve, n_initial=len(solver.stopping.initial_curve))
+        if state is last_state:
+            self.n_iter_ = solver.stopping.find_best_iteration(state.curve)
+        self._refuse_divergence(last_state.curve, len(solver.stopping.initial_curve), self.n_iter_)
         self.n_trees_per_iteration_ = len(state.baseline)
-        self._curve = state.curve
         self._ensemble = self._truncate(self.n_iter_)
         # As in scikit-learn, only early stopping records scores. `_make_solver` has decided on it.
         train_score, validation_score = state.curve[:, SCORES].T.copy()
         has_validation_score = self.do_early_stopping_ and solver.stopping.has_validation_set
         self.train_score_ = train_score if self.do_early_stopping_ else np.empty(0)
         self.validation_score_ = validation_score if has_validation_score else np.empty(0)
-        is_small = sum(source.row_chunks) <= _AUTO_REFIT_ROWS
-        wants_refit = is_small if self.refit == "auto" else self.refit
-        held_out_fraction = solver.init_step.validation_fraction
-        if wants_refit and held_out_fraction:
-            # A small validation set often peaks early by chance, and too few trees cost the most.
-            n_iter = math.ceil(state.n_iter / (1.0 - held_out_fraction))
-            self._refit(n_iter, X, y, sample_weight, offset)
         if problem := solver.stopping.describe_problem(state.curve):
             message = f"{type(self).__name__}(scoring={self.scoring!r}): the score {problem}"
             warn_at_call_site(message, DataWarning)
@@ -308,12 +312,12 @@ class BaseHistGradientBoosting(TreeEstimator):
             warn_of_first_round(self, has_given_set=validation is not None)
         return self
 
-    def _refuse_divergence(self, curve: Array, n_initial: int) -> None:
+    def _refuse_divergence(self, curve: Array, n_initial: int, n_iter: int) -> None:
         """Raise if the kept trees have a far higher training loss than the start of the fit."""
         losses = curve[:, LOSSES][:, 0]
         # A warm start may have almost no loss, so the baseline counts as a start too.
         start_loss = float(np.fmax(losses[0], losses[n_initial]))
-        loss = float(losses[self.n_iter_])
+        loss = float(losses[n_iter])
         is_measured = not math.isnan(start_loss)  # A custom loss has no value.
         if is_measured and has_diverged(loss, start_loss):
             raise FitError(
@@ -322,23 +326,30 @@ class BaseHistGradientBoosting(TreeEstimator):
                 f"{min(self.learning_rate, 1.0):g}, or raise l2_regularization"
             )
 
-    def _refit(
-        self, n_iter: int, X: object, y: object, sample_weight: object, offset: object
-    ) -> None:
-        """Replace the trees with new ones from all samples."""
-        final = clone(self).set_params(
-            max_iter=min(n_iter, self.max_iter),
-            early_stopping=False,
-            callbacks=(),
-            checkpoint=nest_checkpoint(self.checkpoint, "refit"),
-            verbose=0,
-        )
-        final.fit(X, y, sample_weight, offset=offset)
-        self.n_iter_ = final.n_iter_
-        self.n_passes_ += final.n_passes_
-        self._ensemble = final._ensemble
-        self._categories = final._categories
-        del self._curve  # A later warm start must not take it for that of these trees.
+    def _plan_refit(
+        self,
+        solver: BoostingSolver,
+        training_fraction: float,
+        roles: Set[Role],
+        state: EnsembleState,
+    ) -> BoostingSolver:
+        """Return the solver for all samples, given the state in which early stopping has ended."""
+        n_best = solver.stopping.find_best_iteration(state.curve)
+        self._refuse_divergence(state.curve, 0, n_best)
+        # A small validation set often peaks early by chance, and too few trees cost the most.
+        n_iter = state.n_iter
+        if "holdout" in roles:  # Far beyond the peak, trees only memorize the groups.
+            n_iter = min(n_iter, 2 * n_best)
+        elif "time" in roles:  # What has changed since the training rows hides later gains.
+            n_iter *= 2
+        return solver.for_refit(math.ceil(n_iter / training_fraction))
+
+    def _get_validation_fraction(self, n_rows: int) -> float:
+        wanted = self.validation_fraction
+        is_small = self.early_stopping == "auto" and n_rows <= _AUTO_EARLY_STOPPING_ROWS
+        if wanted is None or is_small or not self.early_stopping:
+            return 0.0
+        return wanted / n_rows if wanted >= 1.0 else wanted
 
     def _open_validation_set(
         self, X: object, y: object, sample_weight: object, offset: object
@@ -389,7 +400,7 @@ class BaseHistGradientBoosting(TreeEstimator):
 
     def _make_solver(
         self, rows: Rows, validation: Rows | None, setup: TrainingSetup
-    ) -> BoostingSolver:
+    ) -> BoostingSolver | SequentialSolver:
         summary = setup.summary
         initial = setup.initial
         seed = setup.seed
@@ -407,6 +418,14 @@ class BaseHistGradientBoosting(TreeEstimator):
             validation_fraction = _compute_exact_fraction(
                 summary.n_rows, self.validation_fraction, seed
             )
+        training_fraction = 1.0 - validation_fraction
+        unlearned_classes: tuple[int, ...] = ()
+        if setup.has_holdout and validation_fraction:
+            n_classes = len(self.classes_) if is_classifier(self) else 1
+            counts = setup.run.run_query(CountParts(encoder, n_classes))
+            unlearned_classes = list_unlearned_classes(counts)
+            training_fraction = counts[TRAINING].sum() / counts.sum()
+            validation_fraction = counts[VALIDATION].sum() / counts.sum()
         init_step = InitBlockState(
             BoostingBlockState,
             encoder=encoder,
@@ -414,6 +433,7 @@ class BaseHistGradientBoosting(TreeEstimator):
             row_chunks=summary.row_chunks,
             validation_fraction=validation_fraction,
             seed=seed,
+            unlearned_classes=unlearned_classes,
         )
         n_validation_rows = validation_fraction * summary.n_rows
         validation_executor = None
@@ -434,7 +454,9 @@ class BaseHistGradientBoosting(TreeEstimator):
         has_scorer = stopping.score_name != ""  # Only early stopping has one.
         scorer_needs_model = has_scorer and stopping.block_scorer is None
         if scorer_needs_model:
-            parts = self._select_scored_parts(rows, validation, init_step)
+            parts = self._select_scored_parts(
+                rows, validation, init_step, setup.run.source, has_weights
+            )
             stopping = replace(stopping, score_model=partial(self._score_trees, binner, parts))
 
         is_warm_start = len(initial.trees) > 0
@@ -446,7 +468,7 @@ class BaseHistGradientBoosting(TreeEstimator):
         objective = BoostingObjective(
             loss, baseline, subsample=self.subsample, seed=seed, scorer=stopping.block_scorer
         )
-        return BoostingSolver(
+        solver = BoostingSolver(
             setup,
             parameters=parameters,
             init_step=init_step,
@@ -456,6 +478,12 @@ class BaseHistGradientBoosting(TreeEstimator):
             stopping=stopping,
             validation=validation_executor,
         )
+        roles = {origin.role for origin in rows.feature_origins}
+        is_worth_it = "time" in roles or summary.n_rows <= _AUTO_REFIT_ROWS
+        wants_refit = is_worth_it if self.refit == "auto" else self.refit
+        if not (wants_refit and validation_fraction):
+            return solver
+        return SequentialSolver(solver, partial(self._plan_refit, solver, training_fraction, roles))
 
     def _is_any_weighted(self, rows: Rows, validation: Rows | None, encoder: EncodeTarget) -> bool:
         """Whether the classes, the training samples or the validation samples have weights."""
@@ -564,7 +592,12 @@ class BaseHistGradientBoosting(TreeEstimator):
             ) from None
 
     def _select_scored_parts(
-        self, rows: Rows, validation: Rows | None, init_step: InitBlockState
+        self,
+        rows: Rows,
+        validation: Rows | None,
+        init_step: InitBlockState,
+        binned: Source,
+        has_weights: bool,
     ) -> list[Rows | None]:
         """Return the training and the validation samples for a scorer that takes the model.
 
@@ -573,16 +606,15 @@ class BaseHistGradientBoosting(TreeEstimator):
         parts: list[Rows | None] = [None, validation]
         if rows.is_lazy:
             return parts
-        y, weight = rows.target_and_weight(self)
-        y = np.ravel(y)
-        if weight is not None:
-            weight = np.ravel(weight)
+        assert isinstance(binned, ArraySource)
+        y = np.ravel(rows.target_and_weight(self)[0])
+        weight = binned.sample_weight
         # Treating all rows as one block selects the same samples as the blocks of the fit do.
         step = replace(init_step, row_chunks=(sum(init_step.row_chunks),))
         samples: BlockSamples = step(Block(0, X=None, y=y, sample_weight=weight)).samples
         for part, indices in enumerate(select_scored_rows(samples)):
             if len(indices):
-                part_weight = take_optional(samples.weight, indices)
+                part_weight = take_optional(samples.weight, indices) if has_weights else None
                 parts[part] = Rows(safe_indexing(rows.X, indices), y[indices], part_weight)
         return parts
 

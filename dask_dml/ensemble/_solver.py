@@ -43,6 +43,7 @@ class TrainingSetup(NamedTuple):
     initial: Ensemble  # the bins and, for a warm start, the trees and baseline of the previous fit
     seed: int
     run: Run
+    has_holdout: bool = False  # whether the blocks know which rows are for validation
 
 
 @dataclass(frozen=True, kw_only=True)

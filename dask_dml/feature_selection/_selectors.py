@@ -21,7 +21,7 @@ from dask_dml._inputs.containers import RowFunction
 from dask_dml._inputs.coordinates import check_coordinates, remember_coordinates
 from dask_dml._inputs.interop import takes_lazy_data
 from dask_dml._inputs.raw_input import get_raw_columns, read_like_training
-from dask_dml._inputs.rows import open_rows
+from dask_dml._inputs.rows import Rows, open_rows
 from dask_dml._inputs.set_output import RowTransformer
 from dask_dml._numerics.matrix.categorical import expand_codes
 from dask_dml._numerics.matrix.operations import BlockMatrix, Csr
@@ -32,6 +32,7 @@ from dask_dml._storage.models.persistence import SavedWhole
 from dask_dml._tables.encoding.encoders import NamedBlock
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.functions import SavedFunction
+from dask_dml._utils.typing import Array
 from dask_dml.core._features import FeatureSchema
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.feature_selection._queries import (
@@ -40,6 +41,7 @@ from dask_dml.feature_selection._queries import (
     select_columns,
 )
 from dask_dml.feature_selection._scores import FeatureSelection, chi2, f_classif, f_regression
+from dask_dml.feature_selection._tree_features import score_columns
 
 _SCORE_FUNCTIONS = {"f_classif": f_classif, "f_regression": f_regression, "chi2": chi2}
 
@@ -58,10 +60,38 @@ def _multiply(X: BlockMatrix, matrix: Csr) -> object:
     return expand_codes(X) @ matrix
 
 
+def _list_required(rows: Rows) -> tuple[int, ...]:
+    return tuple(j for j, origin in enumerate(rows.feature_origins) if origin.chooses_validation)
+
+
+def _compute_variances(X: object, threshold: float) -> tuple[Array]:
+    columns = FeatureSelection(lambda _: VarianceQuery()).fit(X).total_
+    if columns.infinite.any():
+        raise DataError(
+            f"Input X contains infinity in column {columns.infinite.argmax()}: replace it "
+            "with NaN, or drop such rows"
+        )
+    variances = np.where(columns.count > 0, columns.variance, np.nan)
+    if threshold == 0:  # scikit-learn reports the range instead, if that is smaller.
+        ranges = np.where(columns.missing > 0, np.nan, columns.maximum - columns.minimum)
+        variances = np.fmin(variances, ranges)
+    return (variances,)
+
+
 class Selector(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator):
     """Mixin that extends a selector of scikit-learn to data of any size."""
 
     _ownership = None  # `FeatureSchema` looks for parties that hold different columns.
+    _required = tuple[int, ...]()  # the features that choose the validation rows
+
+    def _record(self, rows: Rows, width: int) -> None:
+        FeatureSchema(self).record(rows, width)
+        self._required = _list_required(rows)
+
+    def _get_support_mask(self) -> NDArray[np.bool_]:
+        mask: NDArray[np.bool_] = super()._get_support_mask()
+        mask[list(self._required)] = True
+        return mask
 
     def transform(self, X: Any) -> Any:
         """Keep the selected features. Sparse rows stay sparse, and category codes stay codes.
@@ -147,23 +177,14 @@ class VarianceThreshold(Selector, sklearn.feature_selection.VarianceThreshold):
         """Compute the variances in one pass over X; see `transform`. y is ignored."""
         validate_params(self)
         rows = open_rows(X, reads_files=True)
-        columns = FeatureSelection(lambda _: VarianceQuery()).fit(rows.X).total_
-        if columns.infinite.any():
-            raise DataError(
-                f"Input X contains infinity in column {columns.infinite.argmax()}: replace it "
-                "with NaN, or drop such rows"
-            )
-        variances = np.where(columns.count > 0, columns.variance, np.nan)
-        if self.threshold == 0:  # scikit-learn reports the range instead, if that is smaller.
-            ranges = np.where(columns.missing > 0, np.nan, columns.maximum - columns.minimum)
-            variances = np.fmin(variances, ranges)
+        (variances,) = score_columns(rows, partial(_compute_variances, threshold=self.threshold))
         if not np.any(variances > self.threshold):
             raise DataError(
-                f"No feature in X meets the variance threshold {self.threshold:.5f}, with "
-                f"n_samples={columns.count.max()}: lower it, or give features that vary"
+                f"No feature in X meets the variance threshold {self.threshold:.5f}: lower it, or "
+                "give features that vary, which takes more than n_samples=1"
             )
         self.variances_ = variances
-        FeatureSchema(self).record(rows, len(variances))
+        self._record(rows, len(variances))
         return self
 
 
@@ -194,7 +215,8 @@ class SelectKBest(Selector, sklearn.feature_selection.SelectKBest):
         rows = open_rows(X, y, reads_files=True)
         if score_func := _find_ours(self.score_func):
             rows.target_and_weight(self)  # raises if there is no target
-            self.scores_, self.pvalues_ = score_func(rows.X, rows.y)
+            score = partial(score_func, y=rows.y)
+            self.scores_, self.pvalues_ = score_columns(rows, score, fills_blanks=True)
             self._check_params(self.scores_[None], y)  # This needs only the width of X.
         elif rows.is_lazy:
             raise IncompatibleError(
@@ -203,7 +225,7 @@ class SelectKBest(Selector, sklearn.feature_selection.SelectKBest):
             )
         else:
             super().fit(rows.X, rows.y)
-        FeatureSchema(self).record(rows, len(self.scores_))
+        self._record(rows, len(self.scores_))
         return self
 
     def _state(self) -> dict[str, Any]:
@@ -244,6 +266,7 @@ class SelectFromModel(Selector, sklearn.feature_selection.SelectFromModel):
                 "of dask_dml for lazy data, or fit this one on a sample and pass prefit=True"
             )
         super().fit(X, y, **fit_params)
+        self._required = _list_required(Rows(X))
         remember_coordinates(self, getattr(self.estimator_, "_coordinates", None))
         self._raw_columns = get_raw_columns(self.estimator_)
         if self._raw_columns is not None:

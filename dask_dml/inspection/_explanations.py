@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from functools import partial
+from functools import partial, reduce
+from operator import add
 from typing import Any
 
 import numpy as np
@@ -13,6 +14,7 @@ from numpy.typing import NDArray
 from scipy.sparse import csr_array
 from sklearn.base import BaseEstimator
 from sklearn.metrics import check_scoring
+from sklearn.pipeline import make_pipeline
 from sklearn.utils import Bunch, check_random_state
 from sklearn.utils.validation import check_is_fitted
 
@@ -26,6 +28,7 @@ from dask_dml._partitions.collections.compute import compute
 from dask_dml._partitions.values.names import default_names
 from dask_dml._runtime.supervision import supervised
 from dask_dml._utils.objects import shorten_reprs
+from dask_dml._utils.pipelines import get_wrapped
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.inspection._evaluation_pass import (
@@ -60,7 +63,8 @@ def shap_values(
     Parameters
     ----------
     model : estimator or pipeline
-        Fitted. Its last step is a tree ensemble of this package, or a linear model.
+        Fitted. Its last step is a tree ensemble of this package, or a linear model. A calibrated
+        model is explained by the mean of the raw predictions that it calibrates.
     X : DataFrame of pandas, polars or Dask, array, Dataset, path or URL
         The rows to explain, as `predict` takes them.
     target_class : str, int, float or bool, optional
@@ -108,6 +112,12 @@ def shap_values(
     """
     steps = FittedSteps(model)
     check_is_fitted(steps.last)
+    if hasattr(steps.last, "calibrated_classifiers_") and get_gridded(model) is None:
+        inner_models = [
+            make_pipeline(*steps.transformers, each) for each in get_wrapped(steps.last)
+        ]
+        explain = partial(shap_values, X=X, target_class=target_class, background=background)
+        return reduce(add, map(explain, inner_models)) / len(inner_models)
     gridded = get_gridded(model)
     rows = _open(model, X)
     raw_names = get_column_names(rows) if rows.dataset is None else rows.dataset._raw_columns.names
@@ -133,8 +143,8 @@ def shap_values(
             )
         shift = np.append(-means.iloc[:-1], means.iloc[:-1].sum())
     if gridded is not None:
-        explain = partial(_explain_and_shift, explainer, shift)
-        return gridded._map_features(explain, X, [*raw_names, BASE_VALUE]).rename("shap_values")
+        shifted = partial(_explain_and_shift, explainer, shift)
+        return gridded._map_features(shifted, X, [*raw_names, BASE_VALUE]).rename("shap_values")
     return (
         table_of(values).map_partitions(partial(np.add, shift)) if explainer.is_linear else values
     )

@@ -19,7 +19,7 @@ from sklearn.base import BaseEstimator, clone
 from sklearn.utils.validation import has_fit_parameter
 
 from dask_dml._compat.sklearn import safe_indexing
-from dask_dml._inputs.encoded_features import list_averaged_columns
+from dask_dml._inputs.encoded_features import list_steps_means
 from dask_dml._monitoring.stages import report_stage
 from dask_dml._partitions.values.dtypes import category_name, factorize
 from dask_dml._partitions.values.parse_warnings import MIN_NAMED_ROWS
@@ -461,7 +461,7 @@ def _make_replicates(
     is_meta_estimator = len(list(iter_layers(last))) > 1
     if is_meta_estimator or hasattr(last, "feature_importances_"):  # Trees have this attribute.
         return _Replicates()
-    if list_averaged_columns(last):
+    if getattr(last, "_averaged_columns", ()) or any(list_steps_means(steps.transformers)):
         return _Replicates()  # Target means come from y, so intervals would be too narrow.
     if drawn := _draw_coefficients(last):
         return _Replicates(drawn, caption="two standard errors")

@@ -17,7 +17,7 @@ from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.solver import BIASED, CONVERGED, NO_OPTIMUM, STALLED, VANISHED
 from dask_dml._engine.working_set import RenumberColumns
 from dask_dml._html.formats import format_count
-from dask_dml._inputs.encoded_features import list_hidden_target_means
+from dask_dml._inputs.encoded_features import list_averaged_columns
 from dask_dml._inputs.rows import open_rows
 from dask_dml._numerics.matrix.keyed import pack_keys, spread
 from dask_dml._partitions.blocks.block_source import Source, has_csr_blocks
@@ -188,7 +188,7 @@ class LinearEstimator(RunParameters, FittedLinearModel):
         self.solver_ = self.solver if keeps_name else run.history.solver
         self._likelihood = solutions[0].likelihood if len(solutions) == 1 else None
         if self._likelihood is not None:
-            self._hidden_target_means = list_hidden_target_means(has_names=rows.names is not None)
+            self._averaged_columns = list_averaged_columns(rows.feature_origins)
         self._ownership = rows.container.record_ownership(run.run_id)
         self._slice_owner = None  # A fit yields the coefficients of all parties.
 

@@ -14,7 +14,6 @@ import numpy as np
 from numpy.typing import DTypeLike
 from sklearn.utils.validation import check_is_fitted
 
-from dask_dml._inputs.encoded_features import list_averaged_columns
 from dask_dml._partitions.collections.dask_frames import as_predictions
 from dask_dml._partitions.values.targets import TargetKind
 from dask_dml._runtime.supervision import supervised
@@ -169,7 +168,7 @@ class FittedLinearModel(Estimator):
                 "no summary: fit it again. Nor has one whose columns stayed on different workers, "
                 "as those of several parties do, or one with more than 2,000 coefficients"
             )
-        if averaged := list_averaged_columns(self):
+        if averaged := getattr(self, "_averaged_columns", ()):
             raise IncompatibleError(
                 f"{name} has no valid intervals or p-values beside the target means of "
                 f"{shorten_reprs(averaged)}, which were computed from y. Use "

@@ -12,5 +12,5 @@ from ._splitters import GroupKFold as GroupKFold
 from ._splitters import KFold as KFold
 from ._splitters import ShuffleSplit as ShuffleSplit
 from ._splitters import StratifiedKFold as StratifiedKFold
-from ._splitters import TimeSeriesSplit as TimeSeriesSplit
 from ._splitters import check_cv as check_cv
+from ._time_series import TimeSeriesSplit as TimeSeriesSplit

@@ -8,9 +8,10 @@ from numbers import Integral
 from typing import Any
 
 import numpy as np
+import sklearn.model_selection
 from numpy.typing import ArrayLike, NDArray
 from sklearn.base import BaseEstimator, is_classifier
-from sklearn.model_selection import KFold, StratifiedKFold, TimeSeriesSplit, check_cv
+from sklearn.model_selection import KFold, StratifiedKFold, check_cv
 from sklearn.utils import get_tags
 
 from dask_dml._inputs.containers import container_of
@@ -25,12 +26,14 @@ from dask_dml.linear_model._objective.folds import (
     deal_to_folds,
     warn_of_rare_class,
 )
+from dask_dml.model_selection._time_series import TimeSeriesSplit
 
 
 def resolve_lazy_cv(cv: Any, estimator: BaseEstimator, X: object, y: object, groups: object) -> Any:
     """Return the splits of ``cv`` as selections, or ``cv`` itself if they need row indices."""
     is_number = isinstance(cv, Integral | None)
-    is_unshuffled = type(cv) in (KFold, StratifiedKFold, TimeSeriesSplit) and not cv.shuffle
+    is_backtest = type(cv) in (TimeSeriesSplit, sklearn.model_selection.TimeSeriesSplit)
+    is_unshuffled = is_backtest or (type(cv) in (KFold, StratifiedKFold) and not cv.shuffle)
     if not (is_number or is_unshuffled) or container_of(X).is_joined:
         return cv
     row_chunks = measure_row_chunks(X)
@@ -49,8 +52,9 @@ def resolve_lazy_cv(cv: Any, estimator: BaseEstimator, X: object, y: object, gro
     if groups is not None:
         name = type(splitter).__name__ if cells is None else "StratifiedKFold"
         warn_at_call_site(f"The groups parameter is ignored by {name}", UserWarning)
-    if type(cv) is TimeSeriesSplit:
-        return _split_time_series(cv, row_chunks)
+    if is_backtest:
+        has_times = getattr(cv, "time", None) is not None
+        return cv._select_by_time(X) if has_times else _split_time_series(cv, row_chunks)
     if cells is None:
         cells = Cells.of_rows(row_chunks)
         edges = consecutive_folds(row_chunks, n_folds)[0].edges

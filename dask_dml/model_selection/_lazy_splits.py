@@ -78,7 +78,7 @@ def _select_at_random(
 
 def _select_by_time(times: ChunkedColumn, name: object, edges: Sequence[int]) -> list[Selection]:
     """Cut the rows at ``edges`` as if they had been sorted stably, with missing times first."""
-    values = times.map(infer_time_key(times, name))
+    values = times.map(infer_time_key(times, f"train_test_split(time={name!r})"))
     _, *ranks, n_rows = edges
     limits, _ = select_ranks(values, lambda n_present: np.subtract(ranks, n_rows - n_present))
     cells = Cells.of_labels(values.map(partial(_number_periods, limits)))

@@ -30,8 +30,7 @@ from dask_dml._compat.sklearn import resolve_split_sizes
 from dask_dml._compat.stdlib import ordering_catchers
 from dask_dml._faults.scope import Scope
 from dask_dml._inputs.containers import container_of, open_container
-from dask_dml._inputs.rows import get_parties
-from dask_dml._partitions.collections.base_dataset import BaseDataset
+from dask_dml._inputs.rows import get_column, get_parties
 from dask_dml._partitions.collections.conversion import (
     compute_columns,
     unwrap_array,
@@ -56,7 +55,7 @@ from dask_dml._partitions.values.dtypes import SortKey
 from dask_dml._runtime.study import require_seed
 from dask_dml._storage.parties.federated_dataset import PartyColumn
 from dask_dml._utils.dask_ml_names import accepts_dask_ml_arguments
-from dask_dml._utils.objects import get_library, join_reprs, without_none
+from dask_dml._utils.objects import get_library, without_none
 from dask_dml.core._estimator import draw_seed
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.model_selection._lazy_splits import select_train_and_test
@@ -153,7 +152,11 @@ def train_test_split(
     key = None
     if requested:
         rule, column = requested.popitem()
-        key = _get_column(opened[0], column, rule)
+        key = (
+            get_column(opened[0], column, f"train_test_split({rule}={column!r})")
+            if isinstance(column, str)
+            else unwrap_array(column, rule)
+        )
 
     # Fractions of dask frames from one source can be taken partition by partition.
     are_sizes_fractions = not any(isinstance(size, Integral) for size in (test_size, train_size))
@@ -282,23 +285,6 @@ def _group_by_chunk(rows: NDArray[np.intp], row_chunks: Sequence[int]) -> NDArra
     return rows[np.argsort(chunk, kind="stable")]
 
 
-def _get_column(first: Any, column: Any, argument: str) -> Any:
-    """Return the column named ``column`` of the first input, or ``column`` if it is an array."""
-    if not isinstance(column, str):
-        return unwrap_array(column, argument)
-    if isinstance(first, BaseDataset):
-        if column == first.target:
-            return first.y
-        first = first.to_frame()
-    names = getattr(first, "columns", ())
-    if column in names:
-        return first[column]
-    raise DataError(
-        f"train_test_split({argument}={column!r}): there is no such column in the first input; it "
-        f"has {join_reprs(list(names)[:30])}"
-    )
-
-
 def _read_column(column: Any, argument: str, n_rows: int) -> NDArray[Any]:
     """Load a column into memory, as integer codes for labels or as sortable values for times."""
     if container_of(column).is_lazy:
@@ -306,7 +292,7 @@ def _read_column(column: Any, argument: str, n_rows: int) -> NDArray[Any]:
     values = pd.Series(column)
     chunked = open_column(values, (n_rows,), argument)
     if argument == "time":
-        return infer_time_key(chunked, values.name)(values)
+        return infer_time_key(chunked, f"train_test_split(time={values.name!r})")(values)
     return pd.factorize(values, sort=True, use_na_sentinel=False)[0]
 
 
@@ -432,7 +418,7 @@ def _plan_by_time(
 ) -> tuple[_PartitionSplit, list[int]]:
     """Plan to test on the latest rows. Also count the partitions before each set's first row."""
     column = open_partitions(times)
-    to_values = infer_time_key(column, name)
+    to_values = infer_time_key(column, f"train_test_split(time={name!r})")
     limits, bins = compute_thresholds(column.map(to_values), fractions, f"time={name!r}")
     train_limit, test_limit = limits
     in_train = np.append(bins.chunk[bins.lowest <= train_limit], np.flatnonzero(bins.n_missing))

@@ -1,11 +1,11 @@
 """scikit-learn's cross-validation splitters, re-exported for compatibility with dask-ml."""
 
 import sklearn.model_selection
-from sklearn.model_selection import GroupKFold, KFold, StratifiedKFold, TimeSeriesSplit, check_cv
+from sklearn.model_selection import GroupKFold, KFold, StratifiedKFold, check_cv
 
 from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 
-__all__ = ["GroupKFold", "KFold", "ShuffleSplit", "StratifiedKFold", "TimeSeriesSplit", "check_cv"]
+__all__ = ["GroupKFold", "KFold", "ShuffleSplit", "StratifiedKFold", "check_cv"]
 
 
 @init_accepts_dask_ml_arguments

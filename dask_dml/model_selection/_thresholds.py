@@ -32,17 +32,17 @@ _MAX_COUNTED_GROUPS = 1_000_000
 # -- times ----------------------------------------------------------------------------------------
 
 
-def infer_time_key(times: ChunkedColumn, name: object) -> SortKey:
+def infer_time_key(times: ChunkedColumn, caller: str) -> SortKey:
     """Return a function that makes a chunk of times sortable, or raises DataError if it cannot."""
     descriptions = list(filter(None, times.summarize(_describe_times)))
     if not descriptions:
-        raise DataError(f"train_test_split(time={name!r}): all values are missing")
+        raise DataError(f"{caller}: all values are missing")
     examples, texts = zip(*descriptions, strict=True)
     sample: pd.Series[Any] = pd.concat(examples)
     sort_key = infer_sort_key(sample, add_all(*texts))
     if sort_key is None:
-        raise _ambiguity_error(name, sample)
-    return partial(_read_times, sort_key, name)
+        raise _ambiguity_error(caller, sample)
+    return partial(_read_times, sort_key, caller)
 
 
 def _describe_times(chunk: Any) -> tuple[pd.Series[Any], TextOrder | None] | None:
@@ -50,18 +50,18 @@ def _describe_times(chunk: Any) -> tuple[pd.Series[Any], TextOrder | None] | Non
     return None if present.empty else (present.take([0]), TextOrder.of(present))
 
 
-def _read_times(sort_key: SortKey, name: object, chunk: Any) -> NDArray[Any]:
+def _read_times(sort_key: SortKey, caller: str, chunk: Any) -> NDArray[Any]:
     column = pd.Series(chunk)
     values = sort_key(column)
     unparsed = column[pd.isna(values) & column.notna().to_numpy()]
     if len(unparsed):
-        raise _ambiguity_error(name, unparsed)
+        raise _ambiguity_error(caller, unparsed)
     return values
 
 
-def _ambiguity_error(name: object, texts: pd.Series[Any]) -> DataError:
+def _ambiguity_error(caller: str, texts: pd.Series[Any]) -> DataError:
     return DataError(
-        f"train_test_split(time={name!r}): the order of text such as {texts.iloc[0]!r} is "
+        f"{caller}: the order of text such as {texts.iloc[0]!r} is "
         "ambiguous; convert the column with pandas.to_datetime(..., format=...), or "
         "dask.dataframe.to_datetime for dask DataFrames"
     )

@@ -55,6 +55,7 @@ from dask_dml._partitions.collections.dask_frames import (
 )
 from dask_dml._partitions.collections.integer_features import widen_integers
 from dask_dml._partitions.values.dtypes import is_numpy_number
+from dask_dml._partitions.values.origins import attach_record, get_record
 from dask_dml._runtime.party_sums import open_party_sums
 from dask_dml._storage.parties.federated_dataset import JoinedRows
 from dask_dml._tables.block_statistics import count_sample_rows
@@ -142,9 +143,11 @@ def _open_array(X: da.Array, rows: Rows) -> ArrayInput:
 
 def name_features(X: object) -> object:
     """Turn encoded rows into a DataFrame, so that their names reach the next step."""
-    if isinstance(X, NamedBlock):
-        return pd.DataFrame(X.toarray(), columns=X.columns)
-    return X
+    if not isinstance(X, NamedBlock):
+        return X
+    frame = pd.DataFrame(X.toarray(), columns=X.columns)
+    attach_record(frame, get_record(X))
+    return frame
 
 
 def as_matrix(X: object) -> NDArray[Any] | None:

@@ -53,11 +53,18 @@ from dask_dml._partitions.collections.dask_frames import get_dataset, get_length
 from dask_dml._partitions.values.dtypes import CATEGORY, are_named_rows, kind_of
 from dask_dml._partitions.values.names import default_names
 from dask_dml._partitions.values.notation import get_decimals, get_notations
+from dask_dml._partitions.values.origins import format_origins, mark_as_new
 from dask_dml._partitions.values.parse_text import ISO
 from dask_dml._partitions.values.parse_warnings import warn_of_columns
 from dask_dml._storage.models.persistence import SavedWhole
 from dask_dml._tables.encoding.added_means import add_means, may_add_means
-from dask_dml._tables.encoding.cross_fitting import choose_folds, cross_fit, guess_folds, list_folds
+from dask_dml._tables.encoding.cross_fitting import (
+    choose_folds,
+    cross_fit,
+    fold_by_time,
+    guess_folds,
+    list_folds,
+)
 from dask_dml._tables.encoding.encoders import (
     FEW_ROWS,
     Encoder,
@@ -68,7 +75,16 @@ from dask_dml._tables.encoding.encoders import (
     TimeEncoder,
     VectorEncoder,
 )
-from dask_dml._tables.encoding.folds import N_FOLDS, AtRandom, ByPeriod, ByValues, Folds
+from dask_dml._tables.encoding.feature_origins import list_origins
+from dask_dml._tables.encoding.folds import (
+    N_FOLDS,
+    AtRandom,
+    ByPeriod,
+    ByTime,
+    ByValues,
+    Folds,
+    count_folds,
+)
 from dask_dml._tables.encoding.high_cardinality import TargetMeans
 from dask_dml._tables.encoding.interactions import choose_pairs
 from dask_dml._tables.encoding.schema import (
@@ -141,7 +157,8 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
     - Strings of several words that are too many for one-hot features also get the target means of
       their words, if these predict more than the whole string does. They cannot be exported.
     - Whole numbers with over ten values also get their target mean, if a value predicts more than
-      its neighbors do, as an id does. Amounts with a smooth effect stay plain numbers.
+      its neighbors do, as an id does. Amounts with a smooth effect stay plain numbers. For linear
+      models, up to 31 whole numbers are one-hot encoded too if no line fits their effect.
     - Dates and times, including text like 2024-12-31 or 31.12.2024, become year, month, weekday,
       hour and day of the month. To extrapolate to later dates, the training data must span a week
       for weekday effects, a year for month effects, and 14 months for a trend.
@@ -181,7 +198,15 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
     fold_by : str, int or None, default "auto"
         Which rows share a fold for the target means. A column of dates keeps weeks together, and
         any other column its groups. None says that all rows are independent, even identical ones.
-        For "auto", see the notes.
+        For "auto", see the notes. For trees, a named column also gives the feature
+        "<column>.holdout", with which our boosting keeps it together in early stopping.
+    groups : str, optional
+        Says that predictions are for new values of this column, such as new customers. This is
+        ``fold_by``, and drops the column.
+    time : str, optional
+        Says that predictions are for later values of this column of dates or numbers. Target means
+        then come from earlier rows only. Our boosting validates on the latest rows, and our trees
+        do not split on a running count of days.
     min_frequency : int, optional
         Minimum number of samples that a category needs to get its own feature. By default, it is 1
         in a one-hot encoded column. In one that has target means, it is 1 % of the samples, or 10 %
@@ -276,6 +301,8 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
     high_cardinality: Literal["target", "frequency", "one-hot", "drop"] = "target"
     target_type: Literal["auto", "binary", "multiclass", "continuous"] = "auto"
     fold_by: str | int | None = "auto"
+    groups: str | int | None = None
+    time: str | int | None = None
     min_frequency: Count | None = None
     max_categories: Count = 1000
     text: Literal["words", "drop", "hash"] = "words"
@@ -284,6 +311,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
     splines: bool = False
     on_mismatch: Literal["auto", "raise", "warn"] = "auto"
 
+    _holdout = ""  # see `TableEncoder`
     # Target means that ignore the model's weights are nearly always a mistake.
     __metadata_request__fit: ClassVar[dict[str, bool]] = {"sample_weight": True}
 
@@ -322,9 +350,10 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
             table, y, summary, target_means = self._learn(X, y, sample_weight)
             if not table.is_lazy:  # A lazy result is encoded after this call.
                 call.begin("encoding the rows")
-            encoder = self._encoder
-            if target_means:
-                encoder = cross_fit(encoder, target_means, table.values.columns, summary)
+            encoder = replace(self._encoder, origins=mark_as_new(self._encoder.origins))
+            if target_means or encoder.holdout:
+                groups = list_folds(summary, self._fold_by, self._list_columns("drop"))[0]
+                encoder = cross_fit(encoder, target_means, table.values.columns, summary, groups)
             dataset = table.origin
             if any(means.folds == AtRandom() for means in target_means):
                 table = table.with_random_groups(y, summary.partitions)
@@ -456,7 +485,9 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         if encoder is None:
             return "drop", 0, choice.reason
         became = choice.encoding or encoder.kind.removesuffix(" mean")
-        one_column_encoder = replace(self._encoder, encoders=_list_encoders([choice]), pairs=())
+        one_column_encoder = replace(
+            self._encoder, encoders=_list_encoders([choice]), pairs=(), holdout=""
+        )
         reason = "; ".join(part.reason for part in choice.parts)
         return became, len(one_column_encoder.names), reason
 
@@ -503,6 +534,8 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         # target column, so that `score` can parse it in the same way.
         self._decimals = get_decimals(X)
         target_means = [means for _, means in _list_target_means(choices)]
+        has_groups = self.for_trees and self._fold_by not in ("auto", None)
+        self._holdout = str(self._fold_by) if has_groups else ""
         self._fit_encoder(choices, summary)
 
         _warn_about_unused_data(choices)
@@ -530,7 +563,9 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
 
         def summarize(folds: Folds) -> TableSummary:
             if folds not in summaries:
-                options = replace(wanted, folds=folds, is_weighted=weight is not None)
+                options = replace(
+                    wanted, folds=folds, n_groups=count_folds(folds), is_weighted=weight is not None
+                )
                 summaries[folds] = summarize_table(table, options, y, sample_weight=weight)
             return summaries[folds]
 
@@ -551,6 +586,10 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         if not (extensible or _list_target_means(choices)):
             return summary, choices
         candidates = list_folds(summary, self._fold_by, self._list_columns("drop"))
+        if self._time is not None:
+            (time,) = (choice for choice in choices if choice.column == self._time)
+            groups = None if self._fold_by in ("auto", None) else candidates[0]
+            candidates = [fold_by_time(time, summary, groups)]
         safest = candidates[0]
         # Weeks cannot test anything in a log of a few days.
         is_guess_usable = wanted.folds in candidates
@@ -584,11 +623,17 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
 
     @property
     def _encodings(self) -> dict[str, str]:
-        return {str(name): kind for name, kind in (self.encodings or {}).items()}
+        given = {str(name): kind for name, kind in (self.encodings or {}).items()}
+        return given if self.groups is None else {str(self.groups): "drop"} | given
 
     @property
     def _fold_by(self) -> str | None:
-        return None if self.fold_by is None else str(self.fold_by)
+        column = self.fold_by if self.groups is None else self.groups
+        return None if column is None else str(column)
+
+    @property
+    def _time(self) -> str | None:
+        return None if self.time is None else str(self.time)
 
     def _list_columns(self, *kinds: str) -> list[str]:
         return [name for name, kind in self._encodings.items() if kind in kinds]
@@ -604,6 +649,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
             adapts_frequency=self.min_frequency is None,
             encodings=self._encodings,
             high_cardinality=self.high_cardinality,
+            time=self._time,
         )
 
     def _fit_encoder(self, choices: Sequence[EncoderChoice], summary: TableSummary) -> None:
@@ -634,9 +680,12 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
     def _make_summary_options(self, source: pd.DataFrame) -> SummaryOptions:
         """Check the columns that the parameters name, and say what the first pass must collect."""
         labels = {str(label): label for label in source.columns}
+        for argument in ("groups", "time"):
+            if (column := getattr(self, argument)) is not None:
+                _check_columns(argument, [str(column)], labels)
         _check_columns("encodings", self._encodings, labels)
         if self._fold_by not in ("auto", None):
-            _check_columns("fold_by", [str(self.fold_by)], labels)
+            _check_columns("fold_by", [str(self._fold_by)], labels)
         # Text and categoricals are counted anyway. Objects may turn out to be numbers.
         requested = (
             source[labels[name]] for name in self._list_columns(*CATEGORY_KINDS, NUMBERED_ID)
@@ -648,7 +697,10 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
                 for column in requested
                 if kind_of(column) != CATEGORY or column.dtype == object
             ],
-            parsed=self._list_columns("number", NUMBERED_ID, *DATE_KINDS),
+            parsed=[
+                *self._list_columns("number", NUMBERED_ID, *DATE_KINDS),
+                *filter(None, [self._time]),
+            ],
             min_categories=max(2 * int(self.max_categories), SummaryOptions.min_categories),
             n_groups=N_FOLDS,
             folds=guess_folds(source, self._fold_by, self._list_columns("drop")),
@@ -701,12 +753,26 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
     def _set_choices(self, choices: list[EncoderChoice], pairs: Sequence[Pair] = ()) -> None:
         self._choices = choices
         encoder_class = FrameEncoder if self.for_trees else TableEncoder
-        self._encoder = encoder_class(_list_encoders(choices), pairs=pairs)
+        encoder = encoder_class(_list_encoders(choices), pairs=pairs, holdout=self._holdout)
+        self._encoder = replace(encoder, origins=format_origins(list_origins(encoder, self._time)))
         self.n_features_in_ = len(choices)
 
     def _check_arguments(self) -> None:
         check_parameters(self)
         self._check_encodings()
+        if self.groups is not None:
+            is_dropped = self._encodings[str(self.groups)] == "drop"
+            if not is_dropped or self.fold_by not in ("auto", self.groups):
+                raise IncompatibleError(
+                    f"groups={self.groups!r} drops that column and makes the folds: leave it out "
+                    "of encodings, and fold_by at 'auto'. To keep the column, pass only fold_by"
+                )
+        time_kind = self._encodings.get(self._time or "", "date")
+        if time_kind not in ("number", *DATE_KINDS) or (self._time or "") == self._fold_by:
+            raise IncompatibleError(
+                f"time={self.time!r} is read as dates or numbers: leave it out of encodings, "
+                "groups and fold_by"
+            )
         if self.for_trees and (self.interactions or self.splines):
             raise ValueError(
                 "TableVectorizer(for_trees=True) does not support interactions or splines: omit "
@@ -805,7 +871,7 @@ def _warn_about_target_means(choices: Sequence[EncoderChoice], preferred: Folds)
     for name, means in _list_target_means(choices):
         if means.caveat:
             problems[name] = means.caveat
-        elif means.is_confined:
+        elif means.is_confined and not isinstance(means.folds, ByTime):
             problems[name] = (
                 f"its categories hardly recur in other {means.folds}. Drop it, give fold_by a "
                 "column with more groups, or pass fold_by=None if all rows are independent"

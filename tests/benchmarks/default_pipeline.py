@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import math
+from functools import partial
 from typing import Any
 
 import pandas as pd
 from figures import DOCS, Figure, Part, say
 from parquet import N_ROWS, N_TEST_ROWS, PIPELINES, TARGET, click_log
-from real_tables import MAX_ROWS, NUMERIC_TABLES, TABLES, Split, load_splits
+from real_tables import GROUPED_TABLES, MAX_ROWS, NUMERIC_TABLES, TABLES, Split, load_splits
+from scipy.stats import gmean
+from sklearn.dummy import DummyClassifier, DummyRegressor
 from table_peers import measure, measure_peer
 
 import dask_dml as dml
@@ -73,6 +76,48 @@ def bench_tables(scale: float, python: str) -> Part:
     )
 
 
+def fit_knowing_rows(split: Split) -> Any:
+    task = "classifier" if split.has_classes else "regressor"
+    return dml.tabular_pipeline(task, time=split.time, groups=split.groups).fit(split.X, split.y)
+
+
+def fit_default(split: Split) -> Any:
+    """Without ``groups``, a column that has only new groups would be refused."""
+    return fit_ours(split).set_params(tablevectorizer__on_mismatch="warn")
+
+
+def fit_base_rate(split: Split) -> Any:
+    return (DummyClassifier() if split.has_classes else DummyRegressor()).fit(split.X, split.y)
+
+
+def bench_rows(scale: float, python: str) -> Part:
+    """Compare test losses on new groups and on later rows, over two splits of each table."""
+    load = partial(load_splits, max_rows=int(scale * MAX_ROWS))
+    by_argument = {
+        "groups": {name: [*load(name, by_group=True)] for name in GROUPED_TABLES},
+        "time": {name: [*load(name)] for name, table in TABLES.items() if table.time},
+    }
+    fits = {OURS: fit_knowing_rows, "the default": fit_default, "the base rate": fit_base_rate}
+    targets = {"groups": (0.92, 1.0, 0.97), "time": (0.95, math.inf, 0.95)}
+    figures = []
+    for argument, tables in by_argument.items():
+        outcomes = {
+            program: {name: [measure(fit, each) for each in own] for name, own in tables.items()}
+            for program, fit in fits.items()
+        }
+        outcomes[LIGHTGBM] = measure_peer(f"{LIGHTGBM} that knows the rows", tables, python)
+        loss = pd.DataFrame(outcomes).map(lambda splits: gmean([each.loss for each in splits]))
+        for other, target in zip(loss.columns[1:], targets[argument], strict=True):
+            ratios = loss[OURS] / loss[other]
+            detail = (
+                f"geometric mean of {len(ratios)} tables; at most {ratios.max():.2f}, and over "
+                f"15 % worse on {sum(ratios > MUCH_WORSE)}"
+            )
+            name = f"`{OURS}` with `{argument}`, test loss over {other}"
+            figures.append(Figure(name, gmean(ratios), "x", target, detail))
+    return Part(figures)
+
+
 def draw(loss: pd.DataFrame, cpu_s: pd.DataFrame) -> None:
     """Plot each program's median and quartiles for the docs."""
     import matplotlib.figure
@@ -110,7 +155,7 @@ def bench_large_tables(scale: float) -> Part:
     """Compare with the estimators' own defaults on all flights, and on a click log."""
     data = flights.load()
     split = Split(data.train_X, data.train_y > 0, data.test_X, data.test_y > 0)
-    measure(fit_ours, Split(*(part[:1_000] for part in split)))  # to import everything
+    measure(fit_ours, Split(*(part[:1_000] for part in split[:4])))  # to import everything
     figures = compare_with_default_trees("all flights", split)
     n_rows = int(scale * N_ROWS)
     with click_log(n_rows) as train_folder, click_log(N_TEST_ROWS, seed=1) as test_folder:
@@ -121,4 +166,4 @@ def bench_large_tables(scale: float) -> Part:
 
 
 BENCHES = {"tables-large": bench_large_tables}
-BESIDE = {"tables": bench_tables}
+BESIDE = {"tables": bench_tables, "tables-rows": bench_rows}

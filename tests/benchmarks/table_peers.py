@@ -52,21 +52,36 @@ def measure_peer(
     return {name: [Outcome(*each) for each in own] for name, own in outcomes.items()}
 
 
-def fit_lightgbm(split: Split, stops_early: bool) -> Any:
+def hold_out(split: Split, knows_rows: bool) -> Any:
+    """Mark the validation rows: the latest ones, whole groups, or any."""
+    random = np.random.default_rng(0)
+    if not knows_rows:
+        return random.random(len(split.y)) < VALIDATION_FRACTION
+    if split.time:
+        return (split.X[split.time].rank(method="max", pct=True) > 0.8).to_numpy(copy=True)
+    groups, names = pd.factorize(split.X[split.groups])
+    return random.permutation(len(names))[groups] < 0.2 * len(names)
+
+
+def fit_lightgbm(split: Split, stops_early: bool, knows_rows: bool = False) -> Any:
     from lightgbm import LGBMClassifier, LGBMRegressor, early_stopping
-    from skrub import TableVectorizer, ToCategorical
+    from skrub import DropCols, TableVectorizer, ToCategorical
 
     # LightGBM rejects some characters in names.
     number_columns = FunctionTransformer(lambda X: X.set_axis(range(X.shape[1]), axis=1))
-    encoder = make_pipeline(TableVectorizer(low_cardinality=ToCategorical()), number_columns)
+    without_groups = DropCols([split.groups] if knows_rows and split.groups else [])
+    vectorizer = TableVectorizer(low_cardinality=ToCategorical())
+    encoder = make_pipeline(without_groups, vectorizer, number_columns)
     X = encoder.fit_transform(split.X)
     y = split.y
     trees = (LGBMClassifier if split.has_classes else LGBMRegressor)(verbose=-1, n_jobs=1)
     if not stops_early:
         return make_pipeline(encoder, trees.fit(X, y))
-    is_held_out = np.random.default_rng(0).random(len(y)) < VALIDATION_FRACTION
+    is_held_out = hold_out(split, knows_rows)
     if split.has_classes:
-        is_held_out &= y.duplicated().to_numpy()  # Each class must be trained on.
+        is_held_out &= (
+            y.isin(y[~is_held_out]).to_numpy() if knows_rows else y.duplicated()
+        )  # Each class must be trained on.
     trees.set_params(n_estimators=MAX_TREES).fit(
         X[~is_held_out],
         y[~is_held_out],
@@ -96,6 +111,9 @@ def fit_catboost(split: Split) -> Any:
 PEERS: dict[str, Callable[[Split], Any]] = {
     "skrub with LightGBM's defaults": partial(fit_lightgbm, stops_early=False),
     "skrub with LightGBM": partial(fit_lightgbm, stops_early=True),
+    "skrub with LightGBM that knows the rows": partial(
+        fit_lightgbm, stops_early=True, knows_rows=True
+    ),
     "CatBoost": fit_catboost,
 }
 

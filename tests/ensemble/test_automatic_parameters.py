@@ -27,14 +27,15 @@ def test_a_refit_grows_the_trees_of_all_samples_and_keeps_the_first_scores(refit
     assert model.n_iter_ == pytest.approx(1.25 * (len(first.validation_score_) - 1), rel=0.05)
     expected = Trees(max_iter=model.n_iter_).fit(X, Y, **given).predict(X, offset=X[:, 0])
     np.testing.assert_array_equal(model.predict(X, offset=X[:, 0]), expected)
+    assert len(model.history_) > len(first.history_) + model.n_iter_ - 1
     resumed = model.fit(X, Y, **given)
     np.testing.assert_array_equal(resumed.predict(X, offset=X[:, 0]), expected)
 
 
-def test_an_interrupted_refit_resumes_from_its_own_checkpoint(tmp_path):
+def test_an_interrupted_refit_resumes_from_the_one_checkpoint(tmp_path):
     checkpoint = Checkpoint(tmp_path / "fit", every_rounds=10)
     whole = Trees(**STOPPING, refit=True, checkpoint=checkpoint).fit(X, Y)
-    earlier, last = sorted((tmp_path / "fit" / "refit").glob("round-*"))
+    earlier, last = sorted((tmp_path / "fit").glob("round-*"))
     shutil.rmtree(last)
     written_ns = earlier.stat().st_mtime_ns
     resumed = Trees(**STOPPING, refit=True, checkpoint=checkpoint).fit(X, Y)

@@ -34,6 +34,7 @@ from dask_dml._partitions.collections.compute import (
     snapshot_function,
     to_parts,
 )
+from dask_dml._partitions.values import origins
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml.errors import DataError, IncompatibleError
 
@@ -348,7 +349,7 @@ def with_origin(array: da.Array, columns: Any, dataset: object) -> da.Array:
     features and the dataset's target. The target does not survive a change in place, which may
     reorder the rows, and which gives the array a new name. A `CodedArray` stays one.
     """
-    keep_when_persisting(*_ORIGIN)
+    keep_when_persisting(*_ORIGIN, origins.ATTRIBUTE)
     plain = recast(array, da.Array)
     if any(isinstance(name, str) for name in columns[:1]):
         vars(plain)["columns"] = columns

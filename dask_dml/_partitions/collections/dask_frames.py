@@ -42,6 +42,7 @@ from dask_dml._partitions.values.dtypes import (
     is_sparse,
     plain_values,
 )
+from dask_dml._partitions.values.origins import attach_record, get_record
 from dask_dml._utils.lazy_import import get_imported_class
 from dask_dml.errors import DataError
 
@@ -314,6 +315,7 @@ class EncodedRows(LazyRows):
             rows = recast(blocks, EncodedRows)
             rows.encoding = self.encoding
             rows.is_persisted = True
+            attach_record(rows, get_record(self))
             # An array counts as modified in place if its two names differ, which we preserve.
             is_modified = self.name != self.encoded_name
             rows.encoded_name = "" if is_modified else rows.name

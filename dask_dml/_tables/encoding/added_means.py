@@ -10,7 +10,9 @@ from dataclasses import replace
 
 import numpy as np
 import pyarrow as pa
+from numpy.polynomial import Polynomial
 from pyarrow import compute
+from scipy.special import chdtri
 
 from dask_dml._tables.encoding.category_counts import CategoryCounts
 from dask_dml._tables.encoding.credibility import (
@@ -38,14 +40,22 @@ from dask_dml._tables.encoding.select_encoder import (
     cannot_encode,
 )
 from dask_dml._tables.encoding.summaries import FEW_NUMBERS, TableSummary
+from dask_dml._tables.encoding.target_sums import pool_all
 from dask_dml._tables.encoding.words import count_words, have_several_words, score_texts
 
 _N_RAREST_WORDS = 200
 _MAX_TESTED_TEXTS = 100_000
+# A linear model gets up to so many whole numbers as categories, if a line misses their means
+# significantly, and by this share of the target's variance.
+_MAX_NUMBERED_CATEGORIES = 31
+_SIGNIFICANCE = 1e-4
+_MIN_MISFIT = 0.005
 
 
 def may_add_means(choice: EncoderChoice, table: TableSummary, options: EncoderOptions) -> bool:
     """Whether a column has words or whole numbers that are asked for, or worth a test."""
+    if choice.column == options.time:
+        return False
     if choice.column in options.encodings:
         is_number = isinstance(choice.encoder, NumberEncoder)
         return options.encodings[choice.column] == (NUMBERED_ID if is_number else "words")
@@ -88,7 +98,10 @@ def _add_number_means(
     sample = table.sampled(name)
     sample = sample[np.isfinite(sample)]
     has_fractions = np.any(sample % 1.0)  # A batch with fractions is not among the counts.
-    if not (is_requested or (is_possible and not has_fractions and _are_ids(counts, table))):
+    is_tested = is_possible and not (has_fractions or is_requested)
+    if is_tested and not options.for_trees and _are_categories(counts):
+        return _add_one_hot(choice, counts, options)
+    if not (is_requested or (is_tested and _are_ids(counts, table))):
         return choice
     means, names = fit_target_means(name, counts, [], options.for_trees, table.options)
     # Rows that agree are the lines of one order, say, and the number may well be its total.
@@ -113,6 +126,33 @@ def _add_number_means(
     numbers = table.numbers(name, choice.encoder.form)
     bounded = replace(choice.encoder, bounds=(float(numbers.minimum), float(numbers.maximum)))
     return replace(choice, encoder=bounded, encoding=NUMBERED_ID, added=added)
+
+
+def _are_categories(counts: CategoryCounts) -> bool:
+    """Whether a few whole numbers, such as months or stores, have means that no line explains."""
+    assert counts.target is not None
+    if counts.n_distinct > _MAX_NUMBERED_CATEGORIES or counts.n_counted < 2 * len(counts):
+        return False
+    values = counts.names.cast(pa.float64()).to_numpy()
+    for label in choose_labels(counts.target):
+        moments = counts.target.take(np.arange(len(counts))).compute_moments(label)
+        line = Polynomial.fit(values, moments.mean, deg=1, w=np.sqrt(counts.counts))
+        misfit = counts.counts @ (moments.mean - line(values)) ** 2
+        noise = moments.scatter.sum() / (moments.weight.sum() or 1.0)
+        is_significant = misfit > noise * chdtri(len(counts) - 2, _SIGNIFICANCE)
+        if is_significant and misfit > _MIN_MISFIT * pool_all(moments).variance * counts.n_counted:
+            return True
+    return False
+
+
+def _add_one_hot(
+    choice: EncoderChoice, counts: CategoryCounts, options: EncoderOptions
+) -> EncoderChoice:
+    assert isinstance(choice.encoder, NumberEncoder)
+    frequent = counts.names.filter(counts.counts >= options.min_frequency).cast(pa.float64())
+    encoder = replace(choice.encoder, categories=sorted(frequent.to_pylist()), edges=())
+    reason = f"{choice.reason}; no line fits them, so {len(frequent)} values are also one-hot"
+    return replace(choice, encoder=encoder, reason=reason)
 
 
 def _are_ids(counts: CategoryCounts, table: TableSummary) -> bool:

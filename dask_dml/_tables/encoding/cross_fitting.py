@@ -16,15 +16,24 @@ from numpy.typing import NDArray
 
 from dask_dml._partitions.collections.conversion import partition_alike
 from dask_dml._partitions.values.factorized import FactorizedColumn
-from dask_dml._tables.encoding.encoders import GROUP_COLUMN, CrossFitted, TableEncoder
+from dask_dml._tables.encoding.encoders import (
+    GROUP_COLUMN,
+    CrossFitted,
+    NumberEncoder,
+    TableEncoder,
+    TimeEncoder,
+)
 from dask_dml._tables.encoding.folds import (
     N_FOLDS,
     WEEK_DAYS,
     AtRandom,
     ByGroup,
     ByPeriod,
+    ByTime,
     ByValues,
     Folds,
+    HoldoutLevels,
+    count_folds,
 )
 from dask_dml._tables.encoding.frame_reader import FrameReader
 from dask_dml._tables.encoding.high_cardinality import TargetMeans
@@ -75,6 +84,19 @@ def list_folds(table: TableSummary, fold_by: str | None, dropped: Sequence[str])
     return periods or [ByGroup(fold_by)]
 
 
+def fold_by_time(time: EncoderChoice, table: TableSummary, groups: Folds | None) -> ByTime:
+    """Return folds of about equally many rows along a column, which may also keep groups whole."""
+    encoder = time.encoder
+    assert isinstance(encoder, TimeEncoder | NumberEncoder)
+    assert isinstance(groups, ByGroup | ByPeriod | None)
+    if isinstance(encoder, TimeEncoder):
+        sample = table.sampled_days(time.column, encoder.form)
+    else:
+        sample = table.sampled(time.column, encoder.form)
+    edges = np.nanquantile(sample, np.arange(1, N_FOLDS) / N_FOLDS, method="lower")
+    return ByTime(time.column, encoder.form, tuple(edges.tolist()), groups)
+
+
 def choose_folds(
     choice: EncoderChoice,
     candidates: Sequence[Folds],
@@ -102,8 +124,9 @@ def cross_fit(
     target_means: Sequence[TargetMeans],
     columns: pd.Index[Any],
     summary: TableSummary,
+    groups: Folds,
 ) -> TableEncoder:
-    """Return an encoder that hides the targets of a row's own fold.
+    """Return an encoder that hides the targets of a row's own fold, and holds out ``groups``.
 
     If any folds are `AtRandom`, the table needs a further column, from `add_random_groups`.
     """
@@ -114,17 +137,20 @@ def cross_fit(
     encoders = []
     for encoder in fitted.encoders:
         if isinstance(encoder, CrossFitted) and encoder.table.name in by_table:
-            table = by_table[encoder.table.name].tabulate(folds=range(N_FOLDS))
-            encoder = replace(encoder, table=table)
+            means = by_table[encoder.table.name]
+            encoder = replace(encoder, table=means.tabulate(range(count_folds(means.folds))))
         encoders.append(encoder)
     fold_columns = {name: readers[means.folds] for name, means in by_table.items()}
+    if fitted.holdout:
+        assert isinstance(groups, ByGroup | ByPeriod)
+        fold_columns[fitted.holdout_name] = partial(read_folds, HoldoutLevels(groups))
     return replace(fitted, encoders=encoders, fold_columns=fold_columns)
 
 
 def _read_folds(
     columns: pd.Index[Any],
     checksums: Sequence[tuple[int, int]],
-    folds: Folds,
+    folds: Folds | HoldoutLevels,
     part: pd.DataFrame,
     factorized: dict[str, FactorizedColumn],
 ) -> NDArray[np.int64]:

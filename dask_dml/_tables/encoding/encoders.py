@@ -52,8 +52,10 @@ from dask_dml._partitions.values.dtypes import (
 )
 from dask_dml._partitions.values.factorized import FactorizedColumn
 from dask_dml._partitions.values.nested import BATCH_ROWS, read_vectors
+from dask_dml._partitions.values.origins import attach_record, get_record
 from dask_dml._partitions.values.parse_text import DURATION, ISO, MISSING_MARKS, NumberFormat
 from dask_dml._tables.encoding.category_table import CategoryTable
+from dask_dml._tables.encoding.folds import N_HOLDOUT_LEVELS
 from dask_dml._tables.encoding.words import name_scores, score_texts
 from dask_dml._utils.batches import batch_slices
 from dask_dml._utils.objects import index_by_value, join_reprs
@@ -720,7 +722,8 @@ class NamedBlock(CategoricalBlock):
             key = key[0]
         selection = super().__getitem__(key)
         if isinstance(selection, CategoricalBlock):
-            return NamedBlock.of_block(selection, self.columns)
+            selection = NamedBlock.of_block(selection, self.columns)
+            attach_record(selection, get_record(self))
         return selection
 
 
@@ -783,12 +786,17 @@ class TableEncoder:
     ``dtype`` is the dtype of the numeric features. ``pairs`` lists the interactions between two
     columns, whose features come last. While the training rows are encoded, ``fold_columns`` reads
     the folds for each table of target means, by its first feature. Otherwise it is empty.
+
+    ``holdout`` is a column whose groups get a last numeric feature, by which early stopping keeps
+    them whole. Only training rows need it. ``origins`` is the record that the features carry.
     """
 
     encoders: Sequence[Encoder]
     dtype: DTypeLike = np.float32
     pairs: Sequence[Pair] = ()
     fold_columns: Mapping[str, FoldReader] = field(default_factory=dict)
+    holdout: str = ""
+    origins: str = field(default="", repr=False)
 
     def __getstate__(self) -> dict[str, Any]:
         # The cached properties are left out, since skops rejects their pandas objects.
@@ -830,7 +838,12 @@ class TableEncoder:
 
     @property
     def _numbers(self) -> list[str]:
-        return [name for encoder in self.encoders for name in encoder.numbers]
+        names = [name for encoder in self.encoders for name in encoder.numbers]
+        return [*names, self.holdout_name] if self.holdout else names
+
+    @property
+    def holdout_name(self) -> str:
+        return f"{self.holdout}.holdout"
 
     @cached_property
     def names(self) -> pd.Index[str]:
@@ -848,6 +861,8 @@ class TableEncoder:
             of_numbers += [(encoder.column,)] * len(encoder.numbers)
             if isinstance(encoder, TimeEncoder) and encoder.interval:
                 of_numbers[-1] = (encoder.column, encoder.interval.start)
+        if self.holdout:
+            of_numbers.append(())
         coded = [encoder.column for encoder in self.encoders for _ in encoder.groups]
         of_pairs = [(coded[pair.first.column], coded[pair.second.column]) for pair in self.pairs]
         of_groups = zip([*zip(coded), *of_pairs], self._group_widths, strict=True)
@@ -862,7 +877,9 @@ class TableEncoder:
         self, table: pd.DataFrame | Mapping[str, list[Any]], inspect: Inspector | None
     ) -> NamedBlock | pd.DataFrame:
         """Encode an in-memory table; see `encode_block`."""
-        return self.encode_block(table, inspect)
+        block = self.encode_block(table, inspect)
+        attach_record(block, self.origins)
+        return block
 
     def encode_partition(
         self, part: pd.DataFrame, inspect: Inspector | None
@@ -920,6 +937,10 @@ class TableEncoder:
                 start_column = encoder.interval.start
                 start_times = self.times[start_column].read(columns[start_column])
                 numbers_out[:, -1] = encoder.interval(start_times, encoder.read(values))
+
+        if self.holdout:
+            read_levels = self.fold_columns.get(self.holdout_name)
+            numbers[:, -1] = N_HOLDOUT_LEVELS - 1 if read_levels is None else folds[read_levels]
 
         first_pair_column = len(self.sizes) - len(self.pairs)
         for code_column, pair in enumerate(self.pairs, start=first_pair_column):
@@ -1029,4 +1050,5 @@ class FrameEncoder(TableEncoder):
         frame: pd.DataFrame = create_dataframe_from_blocks(
             pandas_blocks, index.view(), self.names.view()
         )
+        attach_record(frame, self.origins)
         return frame

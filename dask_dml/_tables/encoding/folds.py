@@ -14,12 +14,15 @@ from numpy.typing import NDArray
 
 from dask_dml._partitions.values.category_keys import Keys
 from dask_dml._partitions.values.dates import as_days
-from dask_dml._partitions.values.dtypes import read_times
-from dask_dml._partitions.values.parse_text import ISO
+from dask_dml._partitions.values.dtypes import read_floats, read_times
+from dask_dml._partitions.values.parse_text import ISO, NumberFormat
 from dask_dml._tables.encoding.frame_reader import FrameReader
+from dask_dml._utils.typing import Array
 
 N_FOLDS = 5
 WEEK_DAYS = 7.0
+# A holdout feature has this many values, of which the highest make up the last fold.
+N_HOLDOUT_LEVELS = 100
 
 
 @dataclass(frozen=True)
@@ -46,12 +49,16 @@ class ByGroup:
         return f"folds by {self.column!r}"
 
     def assign(self, reader: FrameReader, row_hashes: Keys) -> NDArray[np.int64]:
-        """Return the fold of each row. One without a group goes by its values."""
+        """Return the fold of each row."""
+        return _as_folds(self.read_keys(reader, row_hashes))
+
+    def read_keys(self, reader: FrameReader, row_hashes: Keys) -> Keys:
+        """Return a number for each row's group. A row without one goes by its values."""
         groups = reader.read_categories(reader.names.index(self.column))
         has_group = groups.codes >= 0
         keys = row_hashes.copy()
         keys[has_group] = groups.keys[groups.codes[has_group]]
-        return _as_folds(keys)
+        return keys
 
 
 @dataclass(frozen=True)
@@ -66,10 +73,60 @@ class ByPeriod:
         return f"folds by periods of {self.period_days:.2g} days of {self.column!r}"
 
     def assign(self, reader: FrameReader, row_hashes: Keys) -> NDArray[np.int64]:
-        """Return the fold of each row. One without a date goes by its values."""
+        """Return the fold of each row."""
+        return _as_folds(self.read_keys(reader, row_hashes))
+
+    def read_keys(self, reader: FrameReader, row_hashes: Keys) -> Array:
+        """Return the number of each row's period. A row without a date goes by its values."""
         values = reader.read_series(reader.names.index(self.column))
         periods = np.floor(as_days(read_times(values, None, self.form)) / self.period_days)
-        return _as_folds(np.where(np.isnan(periods), _as_folds(row_hashes), periods))
+        return np.where(np.isnan(periods), row_hashes % N_HOLDOUT_LEVELS, periods)
+
+
+@dataclass(frozen=True)
+class ByTime:
+    """Each fold is a stretch of time, and learns only from the earlier ones.
+
+    With ``groups``, these are dealt to two sides, each with folds of its own that learn from the
+    other side. ``edges`` are in days, or in the column's own unit if ``form`` is that of numbers.
+    """
+
+    column: str
+    form: str | NumberFormat
+    edges: tuple[float, ...]
+    groups: ByGroup | ByPeriod | None = None
+
+    def __str__(self) -> str:
+        return f"folds that learn from earlier times of {self.column!r}"
+
+    def assign(self, reader: FrameReader, row_hashes: Keys) -> NDArray[np.int64]:
+        """Return the fold of each row. One without a time counts as early."""
+        values = reader.read_series(reader.names.index(self.column))
+        if isinstance(self.form, str):
+            times = as_days(read_times(values, None, self.form))
+        else:
+            times = read_floats(values, self.form)
+        periods = np.where(np.isnan(times), 0, np.searchsorted(self.edges, times))
+        sides = 0 if self.groups is None else self.groups.read_keys(reader, row_hashes) % 2
+        return np.asarray(periods + N_FOLDS * sides, np.int64)
+
+    def mark_teachers(self, fold: int) -> NDArray[np.bool_]:
+        """Return which of the folds of both sides a fold learns from."""
+        sides, periods = np.divmod(np.arange(2 * N_FOLDS), N_FOLDS)
+        is_other_side = sides != fold // N_FOLDS
+        return np.asarray((periods < fold % N_FOLDS) & (is_other_side | (self.groups is None)))
+
+
+@dataclass(frozen=True)
+class HoldoutLevels:
+    """Divides folds more finely, so that a validation set of any size keeps groups whole."""
+
+    folds: ByGroup | ByPeriod
+
+    def assign(self, reader: FrameReader, row_hashes: Keys) -> NDArray[np.int64]:
+        """Return the level of each row."""
+        keys = np.asarray(self.folds.read_keys(reader, row_hashes) % N_HOLDOUT_LEVELS, np.int64)
+        return keys % N_FOLDS * (N_HOLDOUT_LEVELS // N_FOLDS) + keys // N_FOLDS
 
 
 @dataclass(frozen=True)
@@ -80,7 +137,12 @@ class AtRandom:
         return "random folds"
 
 
-Folds: TypeAlias = ByValues | ByGroup | ByPeriod | AtRandom
+Folds: TypeAlias = ByValues | ByGroup | ByPeriod | ByTime | AtRandom
+
+
+def count_folds(folds: Folds) -> int:
+    """Return how many different numbers ``assign`` can give."""
+    return 2 * N_FOLDS if isinstance(folds, ByTime) and folds.groups else N_FOLDS
 
 
 def mark_independent_pairs(folds: Folds) -> NDArray[np.bool_]:

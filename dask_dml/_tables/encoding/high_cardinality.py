@@ -24,7 +24,7 @@ from dask_dml._partitions.values.dtypes import category_name, respell_names
 from dask_dml._tables.encoding.category_counts import CategoryCounts
 from dask_dml._tables.encoding.category_table import MISSING_POSITION, CategoryTable
 from dask_dml._tables.encoding.credibility import estimate_credibility
-from dask_dml._tables.encoding.folds import N_FOLDS, ByValues, Folds
+from dask_dml._tables.encoding.folds import N_FOLDS, ByTime, ByValues, Folds
 from dask_dml._tables.encoding.summaries import SummaryOptions
 from dask_dml._tables.encoding.target_sums import (
     MAX_TARGET_CLASSES,
@@ -118,7 +118,10 @@ class TargetMeans:
 
     def _compute_effects(self, label: object, smooth: float, fold: int | None) -> Array:
         """Return each category's mean minus the prior, from the rows outside a fold."""
-        moments = self.sums.compute_moments(label, select_training_groups(fold, N_FOLDS))
+        teachers = select_training_groups(fold, N_FOLDS)
+        if isinstance(self.folds, ByTime) and fold is not None:
+            teachers = self.folds.mark_teachers(fold)
+        moments = self.sums.compute_moments(label, teachers)
         means, prior = shrink_means(moments, smooth)
         # The prior is the mean outside the fold, so it is low if the fold's own targets are high.
         # Subtracting it avoids that leak. The last mean belongs to no category.
@@ -126,7 +129,7 @@ class TargetMeans:
         if fold is not None and self.do_rows_agree:
             # The model would rely on this feature alone, and fail on new categories. So each
             # category is treated as unseen in one fold, which its hash selects.
-            effects[self.keys % N_FOLDS == fold] = 0.0
+            effects[self.keys % N_FOLDS == fold % N_FOLDS] = 0.0
         return effects
 
 
@@ -217,7 +220,7 @@ def _name_means(
         statistics = [f"share of {category_name(label)}" for label in labels]
     else:
         statistics = ["target mean"]
-    if summarized.is_weighted:  # Models tell by the name; see `check_target_means`.
+    if summarized.is_weighted:
         statistics = [f"weighted {statistic}" for statistic in statistics]
     return _name_features(column, statistics, for_trees)
 

@@ -44,6 +44,7 @@ from dask_dml._partitions.values.dtypes import (
     read_floats,
 )
 from dask_dml._partitions.values.notation import Notation
+from dask_dml._partitions.values.origins import attach_record
 from dask_dml._partitions.values.parse_text import DURATION, ISO, MISSING_MARKS, NumberFormat
 from dask_dml._partitions.values.parse_warnings import (
     MIN_NAMED_ROWS,
@@ -62,6 +63,8 @@ from dask_dml._tables.encoding.encoders import (
     TableEncoder,
     TimeEncoder,
 )
+from dask_dml._tables.encoding.folds import ByGroup
+from dask_dml._tables.encoding.high_cardinality import choose_labels
 from dask_dml._tables.encoding.select_encoder import EncoderChoice
 from dask_dml._tables.encoding.summaries import ColumnSummary, TableSummary
 from dask_dml._utils.objects import shorten_text
@@ -148,6 +151,8 @@ def learn_schema(
         adapted.append(replace(choice, encoder=encoder))
         if encoder is not None:
             learned = _learn_column(encoder, table.columns[name], table.n_rows, notation)
+            if isinstance(table.options.folds, ByGroup) and _belongs_to_groups(table.columns[name]):
+                learned = replace(learned, rare=1.0 - learned.missing)
             if isinstance(encoder, NumberEncoder) and choice.added is not None:
                 largest_id = float(table.numbers(name, encoder.form).maximum)
                 learned = replace(learned, largest_id=largest_id)
@@ -194,6 +199,16 @@ def _learn_column(
     if isinstance(encoder, TimeEncoder) and encoder.zone is None:
         return replace(schema, has_offset=_learn_offset(column, notation))
     return schema
+
+
+def _belongs_to_groups(column: ColumnSummary) -> bool:
+    """Whether many rows have a category that only one fold has, so new groups bring new ones."""
+    counts = column.categories
+    if counts.target is None or not counts.target.matrix.nnz:
+        return False
+    by_fold = counts.target.compute_fold_moments(choose_labels(counts.target)[0]).weight
+    is_confined = np.count_nonzero(by_fold[:, : len(counts)], axis=0) == 1
+    return bool(counts.counts[is_confined].sum() > _MIN_SINGLE_FRACTION * counts.n_counted)
 
 
 def _learn_offset(column: ColumnSummary, notation: Notation) -> bool | None:
@@ -672,7 +687,9 @@ def encode_partitions(
         group_sizes=encoder.sizes,
         dataset=dataset,
     )
-    return EncodedRows.of_frame(encoding)
+    rows = EncodedRows.of_frame(encoding)
+    attach_record(rows, encoder.origins)
+    return rows
 
 
 def _select_used(encoder: TableEncoder, table: dd.DataFrame) -> Any:

@@ -134,7 +134,8 @@ KINDS = ("number", NUMBERED_ID, *CATEGORY_KINDS, *DATE_KINDS, "words", "text", "
 class EncoderOptions:
     """The parameters of `TableVectorizer` that affect the choice of encoders.
 
-    ``adapts_frequency`` says that the user has left ``min_frequency`` to us.
+    ``adapts_frequency`` says that the user has left ``min_frequency`` to us. ``time`` is the column
+    along which predictions are for later rows.
     """
 
     min_frequency: int
@@ -146,6 +147,7 @@ class EncoderOptions:
     adapts_frequency: bool = False
     encodings: Mapping[str, str] = field(default_factory=dict)
     high_cardinality: str = "target"
+    time: str | None = None
 
 
 @dataclass(frozen=True)
@@ -256,6 +258,8 @@ def choose_encoder(name: str, table: TableSummary, options: EncoderOptions) -> E
     """Encode a column as the user asks, or else as dates, as numbers, or at last as categories."""
     column = table.columns[name]
     kind = options.encodings.get(name)
+    if name == options.time:
+        return _choose_order(name, table, options)
     if kind == "drop":
         return _drop_on_request(name)
     n_not_null = table.n_rows - column.n_missing
@@ -292,6 +296,19 @@ def choose_encoder(name: str, table: TableSummary, options: EncoderOptions) -> E
         examples = join_reprs(column.name_counts.most_common(3))
         values = f"values such as {examples}" if examples else f"values of the type {column.type}"
         raise cannot_encode(name, kind, f"it has {values}: convert them, or choose another kind")
+    return choice
+
+
+def _choose_order(name: str, table: TableSummary, options: EncoderOptions) -> EncoderChoice:
+    """Encode the column of ``time`` as dates or numbers, even if they look like ids."""
+    as_number = replace(options, encodings={name: "number"})
+    choice = _try_times(name, table, options) or _try_numbers(name, table, as_number)
+    if choice is None or not isinstance(choice.encoder, TimeEncoder | NumberEncoder):
+        problem = "it has no dates or numbers" if choice is None else choice.reason
+        raise DataError(
+            f"time={name!r} must put the rows in order, but {problem}: convert it with "
+            "pandas.to_datetime(..., format=...), name another column, or leave out time"
+        )
     return choice
 
 
@@ -608,6 +625,7 @@ def _choose_time(
     slopes = training.choose_slopes(date_parts, has_periods=bool(periods))
     kind = options.encodings.get(name)
     # Until the same dates have come round again, trees would use these to memorize single days.
+    is_forecast = for_trees and options.time is not None
     has_days = kind == "calendar" or (for_trees and training.compares_years)
     if not has_days:
         date_parts.pop(DAY_OF_MONTH, None)
@@ -628,7 +646,8 @@ def _choose_time(
         periods=periods,
         slopes=slopes,
         training=None if for_trees else training,
-        counts_days=has_days or DAYS in slopes,  # In a few weeks, months cannot show a trend.
+        # In a few weeks, months cannot show a trend.
+        counts_days=name == options.time if is_forecast else has_days or DAYS in slopes,
         first_year=first_year,
     )
 

@@ -9,6 +9,7 @@ import dask.dataframe as dd
 import numpy as np
 import pytest
 from distributed import Client, LocalCluster, get_worker
+from support import clusters
 from support.bits import same_bits
 from support.tiers import seeds
 
@@ -98,3 +99,22 @@ def test_the_tabular_pipeline_is_the_same_while_workers_are_killed(client, rows,
     (trial,) = compare(lambda _: predict(dml.Runtime(client)), client, seeds=[0], length_s=3.0)
     assert trial.is_same, trial
     assert same_bits(predict(dml.Runtime(client)), predict(local))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("n_rounds_left", [12, 3], ids=["before the refit", "during it"])
+def test_a_refit_survives_a_lost_worker_and_lists_it(client, rows, local, n_rounds_left):
+    table = dd.from_dask_array(rows[0][:3_000], columns=list("abcdef"))
+    table["shop"] = (10 * table["c"]).round()
+    arguments = {"time": "d", "groups": "shop", "max_iter": 8}
+    expected = dml.tabular_pipeline("regressor", runtime=local, **arguments).fit(table, table["a"])
+
+    def kill(event):
+        if getattr(event, "round", None) == len(expected[-1].history_) - n_rounds_left:
+            clusters.kill(client, [min(event.result.busy_s)])
+
+    runtime = dml.Runtime(client)
+    model = dml.tabular_pipeline("regressor", runtime=runtime, callbacks=[kill], **arguments)
+    model.fit(table, table["a"])
+    assert same_bits(model.predict(table.head(100)), expected.predict(table.head(100)))
+    assert "worker-lost" in set(model[-1].faults_["kind"])
