@@ -59,7 +59,6 @@ from dask_dml._tables.encoding.encoders import (
     TableEncoder,
     TimeEncoder,
 )
-from dask_dml._tables.encoding.folds import N_HOLDOUT_LEVELS
 from dask_dml._tables.encoding.high_cardinality import MAX_EXPORTED_CATEGORIES, PackedNames
 from dask_dml._tables.encoding.schema import ColumnSchema
 from dask_dml._tables.encoding.stored_encoding import make_encoder
@@ -148,7 +147,7 @@ def translate_vectorizer(vectorizer: TableVectorizer, features: StepFeatures) ->
         numbers += map(float32, encoded.numbers)
         codes += encoded.codes
     if table_encoder.holdout:
-        numbers.append(constant(N_HOLDOUT_LEVELS - 1))
+        numbers.append(constant(0.0))  # Our trees never split on it.
     codes += [_encode_pair(pair, codes) for pair in table_encoder.pairs]
     return StepFeatures(
         features.table, [*numbers, *_expand_codes(table_encoder, codes)], is_float32=True

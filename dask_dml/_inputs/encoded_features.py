@@ -14,13 +14,13 @@ from dask_dml._partitions.values.parse_warnings import warn_of_columns
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.objects import shorten_reprs
 from dask_dml._utils.pipelines import list_running_steps, walk_steps
-from dask_dml.errors import DataError, PerformanceWarning
+from dask_dml.errors import DataError, IncompatibleError, PerformanceWarning
 
 
 def list_averaged_columns(origins: Sequence[FeatureOrigin]) -> list[str]:
     """List the columns whose target means a model may be getting, which void its intervals.
 
-    PCA and the steps of other libraries drop the origins, so the running pipeline is asked too.
+    PCA and the steps of other libraries may drop the names, so the running pipeline is asked too.
     """
     columns = {origin.columns[0] for origin in origins if origin.is_target_mean}
     return sorted(columns.union(list_steps_means(list_running_steps()[:-1], bool(origins))))
@@ -56,6 +56,25 @@ def check_target_means(
             f"TableVectorizer took the {n_classes} classes for a continuous target: use "
             "TableVectorizer(target_type='multiclass')"
         )
+
+
+def recover_record() -> str:
+    """Return the record of the running pipeline's last vectorizer, for features that lost it."""
+    return next(filter(None, map(get_learned_record, list_running_steps()[-2::-1])), "")
+
+
+def check_holdout_has_arrived(origins: Sequence[FeatureOrigin]) -> None:
+    """Raise IncompatibleError if a step has dropped what says which rows to validate on."""
+    n_arrived = sum(origin.chooses_validation for origin in origins)
+    for step in filter(get_learned_record, list_running_steps()[:-1]):
+        made = parse_origins(get_learned_record(step))
+        needed = [name for name, origin in made.items() if origin.chooses_validation]
+        if n_arrived < len(needed) and (step.groups, step.time) != (None, None):
+            raise IncompatibleError(
+                f"early stopping by groups or time needs the features {needed}, but a step after "
+                "TableVectorizer has dropped them or their names: have it keep them, with "
+                "set_output(transform='pandas'), or leave that step out"
+            )
 
 
 def check_features_for_trees(origins: Sequence[FeatureOrigin]) -> None:

@@ -23,6 +23,7 @@ from dask_dml._inputs.containers import (
     container_of,
     open_container,
 )
+from dask_dml._inputs.encoded_features import recover_record
 from dask_dml._numerics.matrix.operations import BlockMatrix, as_csr, is_csr, matrix_nbytes
 from dask_dml._partitions.blocks.block_source import ArraySource, Source, dask_source
 from dask_dml._partitions.collections.base_dataset import BaseDataset, Parties
@@ -258,9 +259,11 @@ class Rows:
     @cached_property
     def feature_origins(self) -> list[FeatureOrigin]:
         """The origin of each feature, or nothing unless one of our transformers has told it."""
-        known = parse_origins(get_record(self.X))
-        names = self.names if known else None
-        return [known.get(name) or FeatureOrigin((name,)) for name in names or ()]
+        known = parse_origins(get_record(self.X) or recover_record())
+        names = (self.names or ()) if known else ()
+        if known.keys().isdisjoint(names):
+            return []
+        return [known.get(name) or FeatureOrigin((name,)) for name in names]
 
     @property
     def group_sizes(self) -> tuple[int, ...]:

@@ -58,6 +58,7 @@ class ProgressBar:
         self._bar: Bar | None = None
         # The (fraction done, time) after the first round, which is the baseline for the speed.
         self._baseline: tuple[float, float] | None = None
+        self._may_stop_early = False
         self._is_in_rounds = False
         self._steps_done = ""  # such as "2 of 6", if the stage counts its steps
 
@@ -107,6 +108,7 @@ class ProgressBar:
         bar.set_postfix_str("", refresh=False)
         self._progress = _ProgressEstimator(run)
         self._baseline = None
+        self._may_stop_early = False
         self._is_in_rounds = True
 
     def _show_stage(self, bar: Bar, event: StageStarted) -> None:
@@ -124,14 +126,15 @@ class ProgressBar:
     def _show_round(self, bar: Bar, event: RoundEnded) -> None:
         fraction = self._progress.update(event)
         left_s = self._estimate_left_s(fraction)
-        may_stop_early = math.isfinite(event.validation_loss)
+        has_validation_loss = math.isfinite(event.validation_loss)
+        self._may_stop_early |= has_validation_loss  # The refit that follows has none.
         text = f"round {event.round + 1}"
         if not math.isnan(event.objective):
             text += f", objective {event.objective:.6g}"
-        if may_stop_early:
+        if has_validation_loss:
             text += f", {event.validation_loss:.6g} on the validation set"
         if fraction > _MIN_FRACTION_FOR_ETA and left_s >= 1.0:
-            qualifier = "at most" if may_stop_early else "about"
+            qualifier = "at most" if self._may_stop_early else "about"
             text += f", {qualifier} {left_s:,.0f} s left"
         bar.set_postfix_str(text, refresh=False)
         bar.update(100.0 * fraction - bar.n)

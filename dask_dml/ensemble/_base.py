@@ -22,7 +22,7 @@ from dask_dml._engine.executor import Executor
 from dask_dml._engine.query import Block
 from dask_dml._engine.solver import SequentialState, Solver
 from dask_dml._inputs.coordinates import check_coordinates
-from dask_dml._inputs.encoded_features import check_features_for_trees
+from dask_dml._inputs.encoded_features import check_features_for_trees, check_holdout_has_arrived
 from dask_dml._inputs.raw_input import read_like_training, remember_raw_columns
 from dask_dml._inputs.rows import Rows, open_rows
 from dask_dml._numerics.loss.losses import LinkFunction, Loss
@@ -425,7 +425,7 @@ class TreeEstimator(RunParameters, Estimator):
                 f"{type(self).__name__}(warm_start=True) continues trees that were grown on "
                 f"another encoding of [{shorten_reprs(list(changed))}]: keep the fitted vectorizer "
                 "by putting sklearn.frozen.FrozenEstimator(vectorizer) in its place before you fit "
-                "the pipeline again, or set warm_start=False and fit on all rows"
+                "the pipeline on new rows, or set warm_start=False and fit on all rows"
             )
 
     def _load_encoded(
@@ -530,8 +530,10 @@ class TreeEstimator(RunParameters, Estimator):
             fewer_bins=self._limit_bins(rows),
         )
         fraction = 0.0 if has_validation_set else self._get_validation_fraction(n_rows)
-        holdout = Holdout.choose(sample.rows, rows.feature_origins, fraction) if fraction else None
-        return binner, sample.n_outputs, holdout
+        if not fraction:
+            return binner, sample.n_outputs, None
+        check_holdout_has_arrived(rows.feature_origins)
+        return binner, sample.n_outputs, Holdout.choose(sample.rows, rows.feature_origins, fraction)
 
     def _get_validation_fraction(self, n_rows: int) -> float:
         """Return the share of the training rows that is set aside."""

@@ -338,9 +338,9 @@ class BaseHistGradientBoosting(TreeEstimator):
         self._refuse_divergence(state.curve, 0, n_best)
         # A small validation set often peaks early by chance, and too few trees cost the most.
         n_iter = state.n_iter
-        if "holdout" in roles:  # Far beyond the peak, trees only memorize the groups.
+        if roles == {"holdout"}:  # Far beyond the peak, trees only memorize the groups.
             n_iter = min(n_iter, 2 * n_best)
-        elif "time" in roles:  # What has changed since the training rows hides later gains.
+        elif roles == {"time"}:  # What has changed since the training rows hides later gains.
             n_iter *= 2
         return solver.for_refit(math.ceil(n_iter / training_fraction))
 
@@ -478,7 +478,7 @@ class BaseHistGradientBoosting(TreeEstimator):
             stopping=stopping,
             validation=validation_executor,
         )
-        roles = {origin.role for origin in rows.feature_origins}
+        roles = {origin.role for origin in rows.feature_origins if origin.chooses_validation}
         is_worth_it = "time" in roles or summary.n_rows <= _AUTO_REFIT_ROWS
         wants_refit = is_worth_it if self.refit == "auto" else self.refit
         if not (wants_refit and validation_fraction):

@@ -55,7 +55,7 @@ def _choose_cutoff(values: Array, share: float, origin: FeatureOrigin) -> float:
     if len(distinct) < 2:
         raise DataError(
             f"early stopping cannot hold out rows by {origin.columns[0]!r}, since they all fall "
-            f"together, as they also do after transform instead of fit_transform. {_REMEDY}"
+            f"together. {_REMEDY}"
         )
     shares = np.cumsum(counts[::-1])[::-1] / len(values)
     return float(distinct[1 + np.abs(shares[1:] - share).argmin()])

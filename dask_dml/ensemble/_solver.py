@@ -134,7 +134,8 @@ class EnsembleSolver(Solver[EnsembleState]):
         initial = self.start()
         if state.baseline.shape != initial.baseline.shape:
             raise ValueError(f"the baseline has shape {state.baseline.shape}")
-        state.trees.check(self._parameters.layout, len(state.baseline))
+        if len(state.trees):  # A refit may have none yet.
+            state.trees.check(self._parameters.layout, len(state.baseline))
         return state
 
     def steps(self, state: EnsembleState) -> list[Step]:

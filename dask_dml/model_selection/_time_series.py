@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import partial
 from numbers import Real
 from typing import Any
@@ -15,10 +16,13 @@ from numpy.typing import NDArray
 from dask_dml._inputs.rows import get_column, open_rows
 from dask_dml._partitions.collections.indexing import measure_row_chunks, open_column
 from dask_dml._partitions.collections.selection import Cells, Selection, Split
+from dask_dml._partitions.values.dtypes import SortKey
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.model_selection._thresholds import infer_time_key
 
-Duration = str | float | pd.Timedelta | pd.DateOffset
+Duration = str | float | pd.Timedelta | pd.offsets.BaseOffset
+_DAY = pd.Timedelta(days=1)
+_OF_NUMBERS = "numbers, so it must be one. Convert dates such as 20270131 with pandas.to_datetime"
 
 
 class TimeSeriesSplit(sklearn.model_selection.TimeSeriesSplit):
@@ -90,7 +94,7 @@ class TimeSeriesSplit(sklearn.model_selection.TimeSeriesSplit):
         caller = f"TimeSeriesSplit(time={self.time!r})"
         row_chunks = measure_row_chunks(X) or (len(X),)
         column = open_column(get_column(X, str(self.time), caller), row_chunks, "time")
-        times = column.map(infer_time_key(column, caller))
+        times = column.map(partial(_read_times, infer_time_key(column, caller), caller))
         ends = pd.Series(np.concatenate(times.summarize(_find_ends)))
         bounds = self._list_bounds(ends.min(), ends.max())
         limits = np.unique(np.array(bounds, ends.to_numpy().dtype))
@@ -114,30 +118,52 @@ class TimeSeriesSplit(sklearn.model_selection.TimeSeriesSplit):
         horizon = (last - first) / (self.n_splits + 1)
         if self.horizon is not None:
             horizon = read(self.horizon, "horizon")
-        before_all = first - read("1D" if isinstance(first, pd.Timestamp) else 1.0, "")
+        before_all = first - (_DAY if isinstance(first, pd.Timestamp) else 1.0)
         bounds = []
         for n_later in reversed(range(self.n_splits)):
-            test_start = last - (n_later + 1) * horizon
-            train_end = test_start - read(self.gap, "gap")
+            test_start = _go_back(last, (n_later + 1) * horizon)
+            train_end = _go_back(test_start, read(self.gap, "gap"))
             train_start = before_all
             if self.max_train_size is not None:
-                train_start = train_end - read(self.max_train_size, "max_train_size")
-            bounds.append([train_start, train_end, test_start, last - n_later * horizon])
+                train_start = _go_back(train_end, read(self.max_train_size, "max_train_size"))
+            test_end = _go_back(last, n_later * horizon) if n_later else last
+            bounds.append([train_start, train_end, test_start, test_end])
         return bounds
 
 
+def _read_times(sort_key: SortKey, caller: str, chunk: Any) -> NDArray[Any]:
+    """Return numbers, or times on the local clock, on which all days are equally long."""
+    column = pd.Series(chunk)
+    is_zoned = isinstance(column.dtype, pd.DatetimeTZDtype)
+    times = sort_key(column.dt.tz_localize(None) if is_zoned else column)
+    if times.dtype.kind != "M" and column.dtype.kind not in "iuf" and column.notna().any():
+        raise DataError(
+            f"{caller} needs dates or numbers, found values such as {column.dropna().iloc[0]!r}: "
+            "convert them with pandas.to_datetime(..., format=...)"
+        )
+    return times
+
+
+def _go_back(time: Any, duration: Any) -> Any:
+    """Subtract a duration. Months before the end of a month are ends too."""
+    if type(duration) is pd.DateOffset and time.is_month_end:
+        return time + _DAY - duration - _DAY
+    return time - duration
+
+
 def _read_duration(value: Any, argument: str, has_dates: bool) -> Any:
-    if isinstance(value, pd.DateOffset) and has_dates:
+    if isinstance(value, pd.offsets.BaseOffset) and has_dates:
         return value
     is_number = isinstance(value, Real)
     if is_number == has_dates and value != 0:
-        wanted = "dates, so it must be like '28D'" if has_dates else "numbers, so it must be one"
+        wanted = "dates, so it must be like '28D'" if has_dates else _OF_NUMBERS
         raise IncompatibleError(f"TimeSeriesSplit({argument}={value!r}): the times are {wanted}")
-    try:
-        duration = pd.Timedelta(value) if has_dates else value
-    except ValueError:
-        duration = None
-    if duration is None or duration < 0 * duration:
+    # pandas would take "1MS" for a millisecond, and "28" for nanoseconds.
+    is_misread = isinstance(value, str) and (value.endswith("MS") or value.isdigit())
+    duration = None
+    with suppress(ValueError):
+        duration = pd.Timedelta(value) if has_dates and not is_misread else value
+    if duration is None or is_misread or duration < 0 * duration:
         raise IncompatibleError(
             f"TimeSeriesSplit({argument}={value!r}) is no length of time: pass one such as '28D', "
             "'12h' or pandas.DateOffset(months=1)"

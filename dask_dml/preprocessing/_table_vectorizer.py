@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import astuple, replace
 from functools import partial
 from numbers import Real
 from typing import Any, ClassVar, Literal, NamedTuple, Self
@@ -79,6 +79,7 @@ from dask_dml._tables.encoding.feature_origins import list_origins
 from dask_dml._tables.encoding.folds import (
     N_FOLDS,
     AtRandom,
+    ByGroup,
     ByPeriod,
     ByTime,
     ByValues,
@@ -205,8 +206,8 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         ``fold_by``, and drops the column.
     time : str, optional
         Says that predictions are for later values of this column of dates or numbers. Target means
-        then come from earlier rows only. Our boosting validates on the latest rows, and our trees
-        do not split on a running count of days.
+        then come from earlier rows, though all rows decide how far they are shrunk. Our boosting
+        validates on the latest rows, and our trees do not split on a running count of days.
     min_frequency : int, optional
         Minimum number of samples that a category needs to get its own feature. By default, it is 1
         in a one-hot encoded column. In one that has target means, it is 1 % of the samples, or 10 %
@@ -311,7 +312,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
     splines: bool = False
     on_mismatch: Literal["auto", "raise", "warn"] = "auto"
 
-    _holdout = ""  # see `TableEncoder`
+    _holdout = tuple[Any, ...]()  # the fields of `TableEncoder.holdout`
     # Target means that ignore the model's weights are nearly always a mistake.
     __metadata_request__fit: ClassVar[dict[str, bool]] = {"sample_weight": True}
 
@@ -351,9 +352,8 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
             if not table.is_lazy:  # A lazy result is encoded after this call.
                 call.begin("encoding the rows")
             encoder = replace(self._encoder, origins=mark_as_new(self._encoder.origins))
-            if target_means or encoder.holdout:
-                groups = list_folds(summary, self._fold_by, self._list_columns("drop"))[0]
-                encoder = cross_fit(encoder, target_means, table.values.columns, summary, groups)
+            if target_means:
+                encoder = cross_fit(encoder, target_means, table.values.columns, summary)
             dataset = table.origin
             if any(means.folds == AtRandom() for means in target_means):
                 table = table.with_random_groups(y, summary.partitions)
@@ -486,7 +486,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
             return "drop", 0, choice.reason
         became = choice.encoding or encoder.kind.removesuffix(" mean")
         one_column_encoder = replace(
-            self._encoder, encoders=_list_encoders([choice]), pairs=(), holdout=""
+            self._encoder, encoders=_list_encoders([choice]), pairs=(), holdout=None
         )
         reason = "; ".join(part.reason for part in choice.parts)
         return became, len(one_column_encoder.names), reason
@@ -535,7 +535,7 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
         self._decimals = get_decimals(X)
         target_means = [means for _, means in _list_target_means(choices)]
         has_groups = self.for_trees and self._fold_by not in ("auto", None)
-        self._holdout = str(self._fold_by) if has_groups else ""
+        self._holdout = astuple(list_folds(summary, self._fold_by, ())[0]) if has_groups else ()
         self._fit_encoder(choices, summary)
 
         _warn_about_unused_data(choices)
@@ -753,13 +753,19 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
     def _set_choices(self, choices: list[EncoderChoice], pairs: Sequence[Pair] = ()) -> None:
         self._choices = choices
         encoder_class = FrameEncoder if self.for_trees else TableEncoder
-        encoder = encoder_class(_list_encoders(choices), pairs=pairs, holdout=self._holdout)
+        encoder = encoder_class(_list_encoders(choices), pairs=pairs)
+        if self._holdout:
+            groups = ByGroup if len(self._holdout) == 1 else ByPeriod
+            encoder = replace(encoder, holdout=groups(*self._holdout))
         self._encoder = replace(encoder, origins=format_origins(list_origins(encoder, self._time)))
         self.n_features_in_ = len(choices)
 
     def _check_arguments(self) -> None:
         check_parameters(self)
         self._check_encodings()
+        for argument in ("groups", "time"):
+            if is_list_like(getattr(self, argument)):
+                raise wrong_argument(self, argument, "the name of one column of X", TypeError)
         if self.groups is not None:
             is_dropped = self._encodings[str(self.groups)] == "drop"
             if not is_dropped or self.fold_by not in ("auto", self.groups):

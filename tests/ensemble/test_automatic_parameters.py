@@ -44,6 +44,20 @@ def test_an_interrupted_refit_resumes_from_the_one_checkpoint(tmp_path):
     np.testing.assert_array_equal(resumed.predict(X), whole.predict(X))
 
 
+def test_a_fit_resumes_just_before_its_refit(tmp_path):
+    first = Trees(**STOPPING).fit(X, Y)
+
+    def interrupt(event):
+        if getattr(event, "round", None) == len(first.history_) - 1:
+            raise KeyboardInterrupt
+
+    model = Trees(**STOPPING, refit=True, checkpoint=tmp_path / "fit", callbacks=[interrupt])
+    with pytest.raises(KeyboardInterrupt):
+        model.fit(X, Y)
+    expected = Trees(**STOPPING, refit=True).fit(X, Y).predict(X)
+    np.testing.assert_array_equal(model.set_params(callbacks=()).fit(X, Y).predict(X), expected)
+
+
 def test_nothing_is_refitted_for_a_given_validation_set_or_many_samples(monkeypatch):
     model = Trees(**STOPPING, refit=True).fit(X[:800], Y[:800], X_val=X[800:], y_val=Y[800:])
     assert model.n_iter_ == model.validation_score_.argmax()

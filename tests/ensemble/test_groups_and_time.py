@@ -10,6 +10,7 @@ from sklearn.calibration import CalibratedClassifierCV
 from sklearn.frozen import FrozenEstimator
 from sklearn.metrics import log_loss
 from sklearn.pipeline import make_pipeline
+from sklearn.preprocessing import FunctionTransformer
 from support.commands import call
 
 import dask_dml as dml
@@ -125,6 +126,7 @@ def test_lazy_stored_saved_and_exported_give_the_same(meaning, tmp_path):
     assert_allclose(fit(pl.from_pandas(X), **meaning).predict(X), expected, 1e-5)
     dml.save(model, tmp_path / "model.zip")
     assert_array_equal(dml.load_model(tmp_path / "model.zip").predict(X), expected)
+    assert model.predict(X.iloc[0].to_dict()) == pytest.approx(expected[0])
     dml.export(model, tmp_path / "model.sql", dialect="duckdb", table="sales", check=X)
     assert_allclose(shap_values(model, X).sum(axis=1), expected, atol=1e-5)
 
@@ -181,7 +183,7 @@ def test_a_constraint_holds_for_a_column_that_has_target_means(as_list):
 
 
 def test_a_warm_start_needs_the_encoding_of_the_old_trees(tmp_path):
-    dml.save(fit(warm_start=True, early_stopping=False), tmp_path / "model.zip")
+    dml.save(fit(warm_start=True, groups="shop"), tmp_path / "model.zip")
     model = dml.load_model(tmp_path / "model.zip")
     frozen = make_pipeline(FrozenEstimator(model[0]), model[-1].set_params(max_iter=9))
     assert frozen.fit(*make_sales(seed=1))[-1].n_iter_ == 9
@@ -210,6 +212,17 @@ def test_a_column_transformer_passes_on_the_origins():
     assert (
         trees.feature_importances_[trees.feature_names_in_ == "tablevectorizer__shop.holdout"] == 0
     )
+
+
+def test_a_step_of_another_library_must_keep_the_holdout():
+    model = dml.tabular_pipeline("regressor", groups="shop", max_iter=20)
+    model.steps.insert(1, ("own", FunctionTransformer()))
+    model[1].func = lambda X: pd.DataFrame({name: X[name].array for name in X})
+    trees = model.fit(X, X["shop"] % 7 + Y)[-1]
+    assert trees.feature_importances_[trees.feature_names_in_ == "shop.holdout"] == 0
+    model[1].func = lambda X: X.drop(columns="shop.holdout")
+    with pytest.raises(IncompatibleError, match=r"needs the features \['shop.holdout'\]"):
+        model.fit(X, Y)
 
 
 def test_a_calibrated_model_is_explained_by_the_scores_that_it_calibrates():

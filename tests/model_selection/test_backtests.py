@@ -52,6 +52,20 @@ def test_times_may_be_numbers_or_missing_and_training_may_be_limited():
     assert [test[:2] for _, test in list_days(months)] == [(41, 68), (69, 99)]
 
 
+@pytest.mark.parametrize(
+    ("times", "horizon", "n_rows"),
+    [
+        (pd.date_range("2020-01-31", "2023-06-30", freq="ME"), pd.DateOffset(months=3), 3),
+        (pd.date_range("2020-01-01", "2023-06-01", freq="MS"), pd.DateOffset(months=3), 3),
+        (pd.date_range("2023-01-01", "2023-03-20", tz="America/New_York"), "7D", 7),
+    ],
+    ids=["month ends", "month starts", "summer time"],
+)
+def test_horizons_follow_the_calendar(times, horizon, n_rows):
+    splits = TimeSeriesSplit(3, time="t", horizon=horizon).split(pd.DataFrame({"t": times}))
+    assert [len(test) for _, test in splits] == [n_rows] * 3
+
+
 def test_without_a_time_the_folds_are_those_of_scikit_learn():
     theirs = sklearn.model_selection.TimeSeriesSplit(3, gap=5)
     assert list_days(TimeSeriesSplit(3, gap=5)) == list_days(theirs)
@@ -78,9 +92,11 @@ def test_lazy_rows_stores_searches_and_comparisons_get_the_same_folds(tmp_path):
         ({"time": "day", "gap": 7}, IncompatibleError, "like '28D'"),
         ({"time": "day", "horizon": "soon"}, IncompatibleError, "no length of time"),
         ({"time": "day", "horizon": "50D"}, DataError, "no training rows"),
+        ({"time": "day", "horizon": "1MS"}, IncompatibleError, "no length of time"),
+        ({"time": "month"}, DataError, "needs dates or numbers"),
         ({"time": "date"}, DataError, "no such column"),
     ],
 )
 def test_what_gives_no_backtest_is_refused(arguments, error, message):
     with pytest.raises(error, match=message):
-        list(TimeSeriesSplit(2, **arguments).split(X))
+        list(TimeSeriesSplit(2, **arguments).split(X.assign(month=X["day"].dt.strftime("%Y-%m"))))

@@ -32,7 +32,6 @@ from dask_dml._tables.encoding.folds import (
     ByTime,
     ByValues,
     Folds,
-    HoldoutLevels,
     count_folds,
 )
 from dask_dml._tables.encoding.frame_reader import FrameReader
@@ -124,9 +123,8 @@ def cross_fit(
     target_means: Sequence[TargetMeans],
     columns: pd.Index[Any],
     summary: TableSummary,
-    groups: Folds,
 ) -> TableEncoder:
-    """Return an encoder that hides the targets of a row's own fold, and holds out ``groups``.
+    """Return an encoder that hides the targets of a row's own fold.
 
     If any folds are `AtRandom`, the table needs a further column, from `add_random_groups`.
     """
@@ -141,16 +139,13 @@ def cross_fit(
             encoder = replace(encoder, table=means.tabulate(range(count_folds(means.folds))))
         encoders.append(encoder)
     fold_columns = {name: readers[means.folds] for name, means in by_table.items()}
-    if fitted.holdout:
-        assert isinstance(groups, ByGroup | ByPeriod)
-        fold_columns[fitted.holdout_name] = partial(read_folds, HoldoutLevels(groups))
     return replace(fitted, encoders=encoders, fold_columns=fold_columns)
 
 
 def _read_folds(
     columns: pd.Index[Any],
     checksums: Sequence[tuple[int, int]],
-    folds: Folds | HoldoutLevels,
+    folds: Folds,
     part: pd.DataFrame,
     factorized: dict[str, FactorizedColumn],
 ) -> NDArray[np.int64]:

@@ -55,7 +55,7 @@ from dask_dml._partitions.values.nested import BATCH_ROWS, read_vectors
 from dask_dml._partitions.values.origins import attach_record, get_record
 from dask_dml._partitions.values.parse_text import DURATION, ISO, MISSING_MARKS, NumberFormat
 from dask_dml._tables.encoding.category_table import CategoryTable
-from dask_dml._tables.encoding.folds import N_HOLDOUT_LEVELS
+from dask_dml._tables.encoding.folds import ByGroup, ByPeriod, read_holdout_levels
 from dask_dml._tables.encoding.words import name_scores, score_texts
 from dask_dml._utils.batches import batch_slices
 from dask_dml._utils.objects import index_by_value, join_reprs
@@ -787,15 +787,15 @@ class TableEncoder:
     columns, whose features come last. While the training rows are encoded, ``fold_columns`` reads
     the folds for each table of target means, by its first feature. Otherwise it is empty.
 
-    ``holdout`` is a column whose groups get a last numeric feature, by which early stopping keeps
-    them whole. Only training rows need it. ``origins`` is the record that the features carry.
+    The groups of ``holdout`` get a last numeric feature, by which early stopping keeps them whole.
+    It is 0 if a table lacks their column. ``origins`` is the record that the features carry.
     """
 
     encoders: Sequence[Encoder]
     dtype: DTypeLike = np.float32
     pairs: Sequence[Pair] = ()
     fold_columns: Mapping[str, FoldReader] = field(default_factory=dict)
-    holdout: str = ""
+    holdout: ByGroup | ByPeriod | None = None
     origins: str = field(default="", repr=False)
 
     def __getstate__(self) -> dict[str, Any]:
@@ -839,11 +839,7 @@ class TableEncoder:
     @property
     def _numbers(self) -> list[str]:
         names = [name for encoder in self.encoders for name in encoder.numbers]
-        return [*names, self.holdout_name] if self.holdout else names
-
-    @property
-    def holdout_name(self) -> str:
-        return f"{self.holdout}.holdout"
+        return [*names, f"{self.holdout.column}.holdout"] if self.holdout else names
 
     @cached_property
     def names(self) -> pd.Index[str]:
@@ -862,7 +858,7 @@ class TableEncoder:
             if isinstance(encoder, TimeEncoder) and encoder.interval:
                 of_numbers[-1] = (encoder.column, encoder.interval.start)
         if self.holdout:
-            of_numbers.append(())
+            of_numbers.append(())  # SHAP values must not need its column.
         coded = [encoder.column for encoder in self.encoders for _ in encoder.groups]
         of_pairs = [(coded[pair.first.column], coded[pair.second.column]) for pair in self.pairs]
         of_groups = zip([*zip(coded), *of_pairs], self._group_widths, strict=True)
@@ -939,8 +935,7 @@ class TableEncoder:
                 numbers_out[:, -1] = encoder.interval(start_times, encoder.read(values))
 
         if self.holdout:
-            read_levels = self.fold_columns.get(self.holdout_name)
-            numbers[:, -1] = N_HOLDOUT_LEVELS - 1 if read_levels is None else folds[read_levels]
+            numbers[:, -1] = self._read_holdout(table)
 
         first_pair_column = len(self.sizes) - len(self.pairs)
         for code_column, pair in enumerate(self.pairs, start=first_pair_column):
@@ -948,6 +943,15 @@ class TableEncoder:
         return NamedBlock(
             np.ascontiguousarray(numbers), np.ascontiguousarray(codes), self.sizes, self.names
         )
+
+    def _read_holdout(self, table: pd.DataFrame | Mapping[str, list[Any]]) -> Numbers | int:
+        import pandas as pd
+
+        assert self.holdout is not None
+        labels: dict[str, Any] = {str(label): label for label in table}
+        if self.holdout.column not in labels:
+            return 0
+        return read_holdout_levels(self.holdout, pd.Series(table[labels[self.holdout.column]]))
 
     def _iter_output_views(
         self, numbers: Numbers, codes: Codes

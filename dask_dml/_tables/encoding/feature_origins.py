@@ -22,11 +22,11 @@ def list_origins(table: TableEncoder, time: str | None) -> dict[str, FeatureOrig
     """Return the origin of each feature by its name. ``time`` is the column that orders rows."""
     numbers = [origin for encoder in table.encoders for origin in _describe(encoder, time)]
     if table.holdout:
-        numbers.append(FeatureOrigin((), "holdout"))
+        numbers.append(FeatureOrigin((table.holdout.column,), "holdout"))
     code = FeatureOrigin((), "value" if isinstance(table, FrameEncoder) else "one-hot")
     origins = [*numbers, *[code] * (len(table.names) - len(numbers))]
     return {
-        name: origin._replace(columns=columns or (table.holdout,))
+        name: origin._replace(columns=columns or origin.columns)
         for name, origin, columns in zip(table.names, origins, table.sources, strict=True)
     }
 

@@ -7,7 +7,7 @@ or the events of one burst, must share a fold. Otherwise they reveal each other'
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
@@ -19,10 +19,13 @@ from dask_dml._partitions.values.parse_text import ISO, NumberFormat
 from dask_dml._tables.encoding.frame_reader import FrameReader
 from dask_dml._utils.typing import Array
 
+if TYPE_CHECKING:
+    import pandas as pd
+
 N_FOLDS = 5
 WEEK_DAYS = 7.0
 # A holdout feature has this many values, of which the highest make up the last fold.
-N_HOLDOUT_LEVELS = 100
+_N_LEVELS = 100
 
 
 @dataclass(frozen=True)
@@ -80,7 +83,7 @@ class ByPeriod:
         """Return the number of each row's period. A row without a date goes by its values."""
         values = reader.read_series(reader.names.index(self.column))
         periods = np.floor(as_days(read_times(values, None, self.form)) / self.period_days)
-        return np.where(np.isnan(periods), row_hashes % N_HOLDOUT_LEVELS, periods)
+        return np.where(np.isnan(periods), _as_folds(row_hashes), periods)
 
 
 @dataclass(frozen=True)
@@ -118,18 +121,6 @@ class ByTime:
 
 
 @dataclass(frozen=True)
-class HoldoutLevels:
-    """Divides folds more finely, so that a validation set of any size keeps groups whole."""
-
-    folds: ByGroup | ByPeriod
-
-    def assign(self, reader: FrameReader, row_hashes: Keys) -> NDArray[np.int64]:
-        """Return the level of each row."""
-        keys = np.asarray(self.folds.read_keys(reader, row_hashes) % N_HOLDOUT_LEVELS, np.int64)
-        return keys % N_FOLDS * (N_HOLDOUT_LEVELS // N_FOLDS) + keys // N_FOLDS
-
-
-@dataclass(frozen=True)
 class AtRandom:
     """All rows are independent. These folds depend on the partitions; see `group_rows`."""
 
@@ -138,6 +129,18 @@ class AtRandom:
 
 
 Folds: TypeAlias = ByValues | ByGroup | ByPeriod | ByTime | AtRandom
+
+
+def read_holdout_levels(groups: ByGroup | ByPeriod, column: pd.Series[Any]) -> NDArray[np.int64]:
+    """Divide folds more finely, so that a validation set of any size keeps groups whole.
+
+    A row without a group gets the lowest level, 0.
+    """
+    reader = FrameReader(column.to_frame(groups.column))
+    keys = np.asarray(
+        groups.read_keys(reader, np.zeros(len(column), np.uint64)) % _N_LEVELS, np.int64
+    )
+    return keys % N_FOLDS * (_N_LEVELS // N_FOLDS) + keys // N_FOLDS
 
 
 def count_folds(folds: Folds) -> int:

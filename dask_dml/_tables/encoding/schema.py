@@ -696,7 +696,8 @@ def _select_used(encoder: TableEncoder, table: dd.DataFrame) -> Any:
     encoder.check_columns(table.columns)
     if encoder.fold_columns:  # Folds depend on the unused columns too.
         return table
-    return table[[name for name in table.columns if str(name) in encoder.columns]]
+    used = {*encoder.columns, encoder.holdout and encoder.holdout.column}
+    return table[[name for name in table.columns if str(name) in used]]
 
 
 def check_partitions(encoder: TableEncoder, table: dd.DataFrame, check: BatchCheck) -> bool:

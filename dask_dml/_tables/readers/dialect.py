@@ -21,7 +21,12 @@ import chardetng_py
 
 from dask_dml._partitions.collections.file_parts import Dialect
 from dask_dml._partitions.values.parse_text import MISSING_MARKS
-from dask_dml._tables.readers.csv_text import check_quotes, locate_row_ends, standardize
+from dask_dml._tables.readers.csv_text import (
+    check_quotes,
+    locate_row_ends,
+    notice_backslashes,
+    standardize,
+)
 from dask_dml._tables.readers.file_schema import CsvOptions
 from dask_dml._utils.objects import shorten_text, without_none
 from dask_dml.errors import IngestError
@@ -149,6 +154,11 @@ class Sniffer:
             text = text.replace("'", "_")  # One title such as 'Salem' would make them quotes.
         n_bytes = path.write_bytes(re.sub(r"\r\n?", "\n", text).encode())
         given = {"delim": sep, "quote": options.quotechar, "skip": options.skiprows and 0}
+        if options.quotechar == '"':
+            plain = Dialect(sep or _SEPARATORS)
+            given["escape"] = (
+                "\\" if notice_backslashes(text.encode(), plain).has_backslashes else '"'
+            )
         settings: dict[str, Any] = without_none(given) | {
             "comment": "",  # It would take a row that begins with "#1" for a comment.
             "auto_type_candidates": ["DOUBLE", "TIMESTAMP", "DATE", "VARCHAR"],
@@ -298,7 +308,7 @@ def _check_lines_above(
     last = above[-1]
     first = table[0]
     is_regular = len(last) > 1 and all(len(row) == len(last) for row in above)
-    are_most_rows = len(above) >= max(len(table), 2) and (is_regular or len(table) == 1)
+    are_most_rows = len(above) >= len(table) and (is_regular or len(table) == 1)
     if are_most_rows or len(above) > _MAX_SKIPPED_ROWS:
         raise IngestError(
             f"{url} has {len(above):,} lines that may be a table, and then a wider one, "

@@ -428,7 +428,10 @@ def _warn_of_guesses(scan: _CsvScan, options: CsvOptions) -> None:
 
     if titled := [part for part in scan.heads if part.note]:
         note = shorten_text(titled[0].note, 80)
-        warn_of_data(f"{describe(titled)}: lines before the names are left out: {note!r}")
+        warn_of_data(
+            f"{describe(titled)}: lines before the names are left out: {note!r}. Pass skiprows=... "
+            "to confirm that, or sep=... if the first line is the header"
+        )
     if summed := [part for part in parts if part.totals]:
         warn_of_data(f"{describe(summed)}: a last row of totals is left out: {summed[0].totals!r}")
     guessed = [part for part in parts if not (options.encoding or part.encoding.startswith("utf"))]

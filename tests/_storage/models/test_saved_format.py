@@ -35,6 +35,7 @@ OPTIONAL_KEYS = {
     "groups",
     "time",
     "_holdout",
+    "_holdout/tuple",
     "counts_days",
     "reader_version",
     "added",
