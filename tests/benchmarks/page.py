@@ -26,7 +26,7 @@ SECTIONS = {
     ),
     "Random forests": ("forests", "forests-classes"),
     "Accuracy on real tables": (
-        "tables", "tables-large", "trees-defaults", "trees-tables", "tables-linear",
+        "tables", "tables-rows", "tables-large", "trees-defaults", "trees-tables", "tables-linear",
     ),
     "Clustering": ("kmeans-lloyd", "kmeans-defaults"),
     "Dimensionality reduction": ("pca", "pca-float32", "svd"),

@@ -57,10 +57,11 @@ class DecodedParts:
         """Keep a table if the disk has room, and return whether it has."""
         if self.settings.limit_bytes == 0:
             return False
-        sink = pa.BufferOutputStream()
-        with pa.ipc.new_stream(sink, table.schema) as writer:
-            writer.write_table(table)
-        return self._store.write(name, [np.frombuffer(sink.getvalue(), np.uint8)])
+        counter = pa.MockOutputStream()
+        _serialize(table, counter)
+        content = np.empty(counter.size(), np.uint8)  # A growing buffer would be copied often.
+        _serialize(table, pa.FixedSizeBufferWriter(pa.py_buffer(content)))
+        return self._store.write(name, [content])
 
     @contextmanager
     def decoding(self, name: str) -> Iterator[None]:
@@ -77,6 +78,11 @@ class DecodedParts:
                 threading.Thread(target=_close_when_idle, args=[token], daemon=True).start()
             _stores[token].used_s = time.monotonic()
             return _stores[token].store
+
+
+def _serialize(table: pa.Table, sink: pa.NativeFile) -> None:
+    with pa.ipc.new_stream(sink, table.schema) as writer:
+        writer.write_table(table)
 
 
 def name_part(file: File, *details: object) -> str:

@@ -41,9 +41,9 @@ _INTEGER_DIGITS = 18
 # If a column stays text although at least this fraction of its values are numbers or dates, the
 # user is warned.
 _MOSTLY = 0.5
-# A column's first rows are searched for words. One word proves that the column is text, so only the
+# So many rows are searched for words. One word proves that the column is text, so only the
 # most frequent get their patterns counted, as examples for that warning.
-_FIRST_ROWS = 100
+_SAMPLED_ROWS = 200
 _MAX_WORDS = 50
 # This matches ranges such as "2-10", "100+", "3 or more" and "<5". When they occur among numbers,
 # we must not suggest treating them as missing values.
@@ -452,8 +452,14 @@ def summarize_column(text: pa.ChunkedArray, missing: frozenset[str]) -> TextSumm
     """Summarize a column for `choose_types`. Strings in ``missing``, such as "-1", are blank."""
     if missing != {""}:
         text = pc.if_else(pc.is_in(_strip(text), pa.array(sorted(missing))), "", text)
-    if parse_text.may_parse(text[:_FIRST_ROWS].drop_null()).all():
+    sample = text.take(np.arange(0, len(text), len(text) // _SAMPLED_ROWS + 1)).drop_null()
+    is_word = ~parse_text.may_parse(sample)
+    if not is_word.any():
         return parse_text.summarize_text(text)
+    if len(sample) < len(text) and is_word.mean() > 0.5:  # Further rows cannot make it numbers.
+        summary = parse_text.summarize_text(sample.filter(is_word)[:_MAX_WORDS])
+        summary.n_uncounted = len(text) - summary.patterns.total()
+        return summary
     distinct, counts = text.drop_null().value_counts().flatten()
     n_rows = counts.to_numpy()
     is_counted = parse_text.may_parse(distinct)
@@ -536,9 +542,6 @@ def convert_column(column: pa.Array, wanted: ColumnType, label: str) -> pd.Serie
 def _cast_if_plain(text: pa.Array, wanted: ColumnType) -> pa.Array:
     """Have Arrow parse numbers or times if it can, which is faster. Otherwise return the text."""
     if wanted.is_plain and wanted.kind != "b":
-        if wanted.marks <= MISSING_MARKS:  # Users' marks may be valid numbers.
-            with suppress(pa.ArrowInvalid):
-                return text.cast(ARROW_TYPES[wanted.kind])
         with suppress(pa.ArrowInvalid):
             return _mask_marks(text, wanted.marks).cast(ARROW_TYPES[wanted.kind])
     return text
