@@ -96,6 +96,7 @@ class BoostingSolver(EnsembleSolver):
     ) -> None:
         super().__init__(setup, parameters, init_step, max_iter)
         self._setup = setup
+        self._final_reason = ""
         self._objective = objective
         self._settings = settings
         self.stopping = stopping
@@ -133,9 +134,9 @@ class BoostingSolver(EnsembleSolver):
         self._n_call_iterations = 1  # for which the next `GrowTrees` gets room
         self._trees_ahead = Trees.none()  # with those that it has grown, but not reported yet
 
-    def for_refit(self, n_iter: int) -> BoostingSolver:
-        """Return a solver that grows so many iterations anew, on all samples."""
-        return BoostingSolver(
+    def for_refit(self, n_iter: int, reason: str) -> BoostingSolver:
+        """Return a solver that grows so many iterations anew, and ends for this one's reason."""
+        solver = BoostingSolver(
             self._setup,
             parameters=self._parameters,
             init_step=replace(self.init_step, validation_fraction=0.0),
@@ -151,6 +152,8 @@ class BoostingSolver(EnsembleSolver):
             ),
             validation=None,
         )
+        solver._final_reason = reason
+        return solver
 
     def start(self) -> EnsembleState:
         trees = self._initial.trees
@@ -409,6 +412,7 @@ class BoostingSolver(EnsembleSolver):
         if n_iter > state.n_iter:
             self.stopping.log(curve, self._max_iter)
         progress = self.stopping.measure_progress(curve)
+        reason = check_convergence(progress, self.stopping.tol, n_iter, self._max_iter)
         return replace(
             state,
             trees=trees,
@@ -416,7 +420,7 @@ class BoostingSolver(EnsembleSolver):
             value=float(losses[_kernels.TRAINING]),
             validation_loss=float(losses[_kernels.VALIDATION]),
             n_iter=n_iter,
-            reason=check_convergence(progress, self.stopping.tol, n_iter, self._max_iter),
+            reason=reason and (self._final_reason or reason),
             is_between=n_iter == state.n_iter,  # Without new trees, there is no round to report.
         )
 

@@ -342,7 +342,7 @@ class BaseHistGradientBoosting(TreeEstimator):
             n_iter = min(n_iter, 2 * n_best)
         elif roles == {"time"}:  # What has changed since the training rows hides later gains.
             n_iter *= 2
-        return solver.for_refit(math.ceil(n_iter / training_fraction))
+        return solver.for_refit(math.ceil(n_iter / training_fraction), state.reason)
 
     def _get_validation_fraction(self, n_rows: int) -> float:
         wanted = self.validation_fraction
