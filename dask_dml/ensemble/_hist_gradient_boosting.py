@@ -112,6 +112,8 @@ _MAX_EXACT_SPLIT_ROWS = 100_000
 _AUTO_REFIT_ROWS = 100_000
 # Smaller relative gains cost many trees, and mostly memorize what neighboring samples share.
 _AUTO_TOL = 0.002
+# A best iteration within so many of the first or the last is no peak.
+_PEAK_MARGIN = 5
 
 
 @with_parameters
@@ -171,9 +173,9 @@ class BaseHistGradientBoosting(TreeEstimator):
     refit : "auto" or bool
         Whether to fit again on all samples after early stopping has set some aside. "auto" does so
         for up to 100,000 samples, and always if the latest ones were set aside. The second fit has
-        as many iterations for each sample as the first one ran; twice as many for a forecast, and
-        for groups at most twice the best number. The scores cover only the first, and the history
-        has the rounds of both.
+        as many iterations for each sample as the first one ran. That is doubled if the score of a
+        forecast has shown no peak, and for groups at most twice the best number. The scores cover
+        only the first fit, and the history has the rounds of both.
     verbose : int
         If positive, log the losses and scores every this many iterations. The lines go to stderr,
         unless `logging` has been configured.
@@ -340,7 +342,8 @@ class BaseHistGradientBoosting(TreeEstimator):
         n_iter = state.n_iter
         if roles == {"holdout"}:  # Far beyond the peak, trees only memorize the groups.
             n_iter = min(n_iter, 2 * n_best)
-        elif roles == {"time"}:  # What has changed since the training rows hides later gains.
+        elif roles == {"time"} and not _PEAK_MARGIN < n_best < n_iter - _PEAK_MARGIN:
+            # What has changed since the training rows has hidden the peak.
             n_iter *= 2
         return solver.for_refit(math.ceil(n_iter / training_fraction), state.reason)
 
