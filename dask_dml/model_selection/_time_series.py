@@ -95,7 +95,7 @@ class TimeSeriesSplit(sklearn.model_selection.TimeSeriesSplit):
         row_chunks = measure_row_chunks(X) or (len(X),)
         column = open_column(get_column(X, str(self.time), caller), row_chunks, "time")
         times = column.map(partial(_read_times, infer_time_key(column, caller), caller))
-        ends = pd.Series(np.concatenate(times.summarize(_find_ends)))
+        ends = pd.Series(np.concatenate(times.summarize(_select_ends)))
         bounds = self._list_bounds(ends.min(), ends.max())
         limits = np.unique(np.array(bounds, ends.to_numpy().dtype))
         cells = Cells.of_labels(times.map(partial(_number_periods, limits)))
@@ -171,7 +171,7 @@ def _read_duration(value: Any, argument: str, has_dates: bool) -> Any:
     return duration
 
 
-def _find_ends(times: NDArray[Any]) -> NDArray[Any]:
+def _select_ends(times: NDArray[Any]) -> NDArray[Any]:
     present = times[~pd.isna(times)]
     return present[[present.argmin(), present.argmax()]] if len(present) else present
 

@@ -55,7 +55,7 @@ def read_head(file: File, raw: IO[bytes], sniffer: Sniffer, options: CsvOptions)
     if options.encoding is None:
         part = _settle_encoding(part, head)
     encoding = "utf-8" if part.is_wide else part.encoding
-    layout = sniffer.find_layout(head, is_whole, encoding, file.url)
+    layout = sniffer.detect_layout(head, is_whole, encoding, file.url)
     spellings = match_spellings(layout.names, options.known_names)
     part_bytes = None
     if options.partition_bytes:

@@ -27,7 +27,7 @@ _UNLIMITED_BYTES = 2**26
 # The head of a file has at least this many bytes and lines.
 _HEAD_BYTES = 2**17
 _HEAD_LINES = 3
-# The end of a line is looked for in steps of this size.
+# The end of a line is looked for in blocks of this size.
 _LINE_BYTES = 2**16
 # A file that is not seekable is fetched and kept in blocks of this size.
 _BLOCK_BYTES = 2**23
@@ -162,13 +162,13 @@ def read_bytes(part: CsvPart, cache: DecodedParts | None) -> bytes:
         start = part.start
         end = part.end
         if part.n_rows is None:  # Without a scan, the offsets may lie amid lines.
-            start = _find_line(part, raw, start)
-            end = end and _find_line(part, raw, end)
+            start = _locate_line(part, raw, start)
+            end = end and _locate_line(part, raw, end)
         raw.seek(start)
         return bytes(raw.read(-1 if end is None else end - start))
 
 
-def _find_line(part: CsvPart, raw: IO[bytes], offset: int) -> int:
+def _locate_line(part: CsvPart, raw: IO[bytes], offset: int) -> int:
     """Return the position of the first line that starts at or after ``offset``."""
     if not offset:
         return 0

@@ -97,7 +97,7 @@ class Sniffer:
         self._database.close()
         self._folder.cleanup()
 
-    def find_layout(self, head: bytes, is_whole: bool, encoding: str, url: str) -> Layout:
+    def detect_layout(self, head: bytes, is_whole: bool, encoding: str, url: str) -> Layout:
         """Return the layout of a file, given its first lines or, if ``is_whole``, all of them."""
         options = self._options
         if head.count(0) > 1 + _MAX_NUL_FRACTION * len(head):
@@ -116,7 +116,7 @@ class Sniffer:
         if not sample:
             raise IngestError(f"{url} cannot be read: it is empty. Leave it out of the source")
         text = sample.decode(encoding)
-        sniffed = self._sniff(text, sep or _find_european_separator(text))
+        sniffed = self._sniff(text, sep or _detect_european_separator(text))
         if sniffed is None:
             raise _explain_irregular_rows(text, sep or _SEPARATORS, url)
         dialect = _make_dialect(sniffed, text, options)
@@ -190,7 +190,7 @@ def _has_single_quotes(text: str) -> bool:
     return 2 * n_quoted >= text.count("\n") and not re.search(r'(?m)(^|[,;\t|])"', text)
 
 
-def _find_european_separator(text: str) -> str | None:
+def _detect_european_separator(text: str) -> str | None:
     """Return the separator of numbers with decimal commas, which DuckDB would split at those."""
     first, _, rest = text.partition("\n")
     has_only_numbers = "," not in first and re.fullmatch(r"[-+\d,;\t\seE]*", rest) is not None

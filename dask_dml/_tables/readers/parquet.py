@@ -43,7 +43,7 @@ _FORMAT = ds.ParquetFileFormat(**_OPTIONS)
 FOOTER_BYTES = 2**16  # as much as Arrow reads for a footer
 # A task that reads a part, and then works on its rows, takes this many times its decoded size.
 _MEMORY_FACTOR = 4
-# A large row group is fetched and decoded in steps of these sizes.
+# A large row group is fetched and decoded in batches of these sizes.
 _STREAMED_BYTES = 2**22
 _BATCH_ROWS = 2**16
 _UNNAMED_INDEX = re.compile(r"__index_level_\d+__|__null_dask_index__")
