@@ -125,6 +125,8 @@ class ProgressBar:
 
     def _show_round(self, bar: Bar, event: RoundEnded) -> None:
         fraction = self._progress.update(event)
+        if 100.0 * fraction < bar.n:
+            self._baseline = None
         left_s = self._estimate_left_s(fraction)
         has_validation_loss = math.isfinite(event.validation_loss)
         self._may_stop_early |= has_validation_loss  # The refit that follows has none.
@@ -193,12 +195,17 @@ class _ProgressEstimator:
         self._objective = math.nan
         self._initial_distance = 0.0
         self._fraction = 0.0
+        self._n_iter = 0
+        self._first_round = 0  # A refit counts its iterations anew.
 
     def update(self, event: RoundEnded) -> float:
         """Update the estimate after a round, and return the fraction that is done."""
         tol = self._run.tol
         if tol <= 0.0:  # There is no tolerance to approach, so count the iterations.
-            n_done = max(event.round + 1, event.n_iter)
+            is_refit = event.n_iter < self._n_iter
+            self._first_round = event.round if is_refit else self._first_round
+            self._n_iter = event.n_iter
+            n_done = max(event.round + 1 - self._first_round, event.n_iter)
             return min(n_done / self._run.max_iter, 1.0)
 
         distance = self._measure_distance(event)

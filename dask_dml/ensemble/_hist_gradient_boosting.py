@@ -10,7 +10,7 @@ from dataclasses import field, replace
 from functools import partial
 from itertools import combinations
 from numbers import Integral
-from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self, get_args
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self, cast, get_args
 
 import numpy as np
 from sklearn.base import is_classifier
@@ -292,22 +292,21 @@ class BaseHistGradientBoosting(TreeEstimator):
             validation_set=[X_val, y_val, sample_weight_val, offset_val],
         )
         if isinstance(solver, SequentialSolver):
-            solver = solver.first_solver
+            stopping = cast(BoostingSolver, solver.first_solver).stopping
             self._curve = np.full_like(last_state.curve, np.nan)  # That of the first is of no use.
         else:
+            stopping = cast(BoostingSolver, solver).stopping
             self._curve = state.curve
-        assert isinstance(solver, BoostingSolver)
-        if state is last_state:
-            self.n_iter_ = solver.stopping.find_best_iteration(state.curve)
-        self._refuse_divergence(last_state.curve, len(solver.stopping.initial_curve), self.n_iter_)
+            self.n_iter_ = stopping.find_best_iteration(state.curve)
+        self._refuse_divergence(last_state.curve, len(stopping.initial_curve), self.n_iter_)
         self.n_trees_per_iteration_ = len(state.baseline)
         self._ensemble = self._truncate(self.n_iter_)
         # As in scikit-learn, only early stopping records scores. `_make_solver` has decided on it.
         train_score, validation_score = state.curve[:, SCORES].T.copy()
-        has_validation_score = self.do_early_stopping_ and solver.stopping.has_validation_set
+        has_validation_score = self.do_early_stopping_ and stopping.has_validation_set
         self.train_score_ = train_score if self.do_early_stopping_ else np.empty(0)
         self.validation_score_ = validation_score if has_validation_score else np.empty(0)
-        if problem := solver.stopping.describe_problem(state.curve):
+        if problem := stopping.describe_problem(state.curve):
             message = f"{type(self).__name__}(scoring={self.scoring!r}): the score {problem}"
             warn_at_call_site(message, DataWarning)
         elif has_validation_score and self.n_iter_ == 1 < state.n_iter:  # A refit keeps more.
@@ -349,10 +348,15 @@ class BaseHistGradientBoosting(TreeEstimator):
 
     def _get_validation_fraction(self, n_rows: int) -> float:
         wanted = self.validation_fraction
-        is_small = self.early_stopping == "auto" and n_rows <= _AUTO_EARLY_STOPPING_ROWS
-        if wanted is None or is_small or not self.early_stopping:
+        if wanted is None or not self._wants_early_stopping(n_rows):
             return 0.0
-        return wanted / n_rows if wanted >= 1.0 else wanted
+        is_count = wanted >= 1.0
+        return wanted / n_rows if is_count else wanted
+
+    def _wants_early_stopping(self, n_rows: int) -> bool:
+        if self.early_stopping == "auto":
+            return n_rows > _AUTO_EARLY_STOPPING_ROWS
+        return bool(self.early_stopping)
 
     def _open_validation_set(
         self, X: object, y: object, sample_weight: object, offset: object
@@ -526,8 +530,7 @@ class BaseHistGradientBoosting(TreeEstimator):
         is_requested = has_validation_set or self.early_stopping not in ("auto", False)
         has_score = self._get_loss().has_value or self._get_scorer() is not None
         if has_score:
-            is_automatic = self.early_stopping == "auto" and n_rows > _AUTO_EARLY_STOPPING_ROWS
-            return is_requested or is_automatic
+            return has_validation_set or self._wants_early_stopping(n_rows)
         if is_requested:
             raise IncompatibleError(
                 f"{type(self).__name__}(loss=<function>) gives only gradients and hessians, so "

@@ -114,7 +114,7 @@ class TimeSeriesSplit(sklearn.model_selection.TimeSeriesSplit):
 
     def _list_bounds(self, first: Any, last: Any) -> list[list[Any]]:
         """Return for each split after and until when it trains, and then tests."""
-        read = partial(_read_duration, has_dates=isinstance(first, pd.Timestamp))
+        read = partial(_read_duration, last=last)
         horizon = (last - first) / (self.n_splits + 1)
         if self.horizon is not None:
             horizon = read(self.horizon, "horizon")
@@ -151,19 +151,19 @@ def _go_back(time: Any, duration: Any) -> Any:
     return time - duration
 
 
-def _read_duration(value: Any, argument: str, has_dates: bool) -> Any:
-    if isinstance(value, pd.offsets.BaseOffset) and has_dates:
-        return value
+def _read_duration(value: Any, argument: str, last: Any) -> Any:
+    has_dates = isinstance(last, pd.Timestamp)
     is_number = isinstance(value, Real)
     if is_number == has_dates and value != 0:
         wanted = "dates, so it must be like '28D'" if has_dates else _OF_NUMBERS
         raise IncompatibleError(f"TimeSeriesSplit({argument}={value!r}): the times are {wanted}")
     # pandas would take "1MS" for a millisecond, and "28" for nanoseconds.
     is_misread = isinstance(value, str) and (value.endswith("MS") or value.isdigit())
+    is_kept = isinstance(value, pd.offsets.BaseOffset) or not has_dates or is_misread
     duration = None
     with suppress(ValueError):
-        duration = pd.Timedelta(value) if has_dates and not is_misread else value
-    if duration is None or is_misread or duration < 0 * duration:
+        duration = value if is_kept else pd.Timedelta(value)
+    if duration is None or is_misread or _go_back(last, duration) > last:
         raise IncompatibleError(
             f"TimeSeriesSplit({argument}={value!r}) is no length of time: pass one such as '28D', "
             "'12h' or pandas.DateOffset(months=1)"

@@ -54,6 +54,12 @@ def test_a_bar_goes_towards_the_wanted_gap(shown, rows):
     assert re.search(r"converged, at most \de-\d\d above the optimum", text)
 
 
+def test_a_refit_fills_the_bar_anew(shown, rows):
+    HistGradientBoostingClassifier(max_iter=10, early_stopping=True, refit=True).fit(*rows)
+    share_of_round = {int(n): int(s) for s, n in re.findall(r"(\d+)%[^\r]*round (\d+)", shown())}
+    assert [share_of_round[number] for number in (5, 10, 15, 20)] == [50, 100, 50, 100]
+
+
 def test_a_search_that_fits_its_candidates_together_shows_their_rounds(shown, rows):
     GridSearchCV(LogisticRegression(), {"C": [0.1, 1.0]}, cv=3).fit(*rows)
     text = shown()

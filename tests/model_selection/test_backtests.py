@@ -66,6 +66,21 @@ def test_horizons_follow_the_calendar(times, horizon, n_rows):
     assert [len(test) for _, test in splits] == [n_rows] * 3
 
 
+@pytest.mark.parametrize(
+    ("gap", "last_trained"),
+    [
+        (pd.DateOffset(months=1), "2023-01-31"),
+        (pd.DateOffset(weeks=1), "2023-02-21"),
+        (pd.DateOffset(months=1, days=3), "2023-01-28"),
+    ],
+)
+def test_a_gap_ends_where_the_test_month_begins(gap, last_trained):
+    days = pd.date_range("2022-10-01", "2023-03-31")
+    splitter = TimeSeriesSplit(2, time="t", horizon=pd.DateOffset(months=1), gap=gap)
+    _, (train, test) = splitter.split(pd.DataFrame({"t": days}))
+    assert (days[train[-1]], days[test[0]]) == (pd.Timestamp(last_trained), pd.Timestamp("2023-03"))
+
+
 def test_without_a_time_the_folds_are_those_of_scikit_learn():
     theirs = sklearn.model_selection.TimeSeriesSplit(3, gap=5)
     assert list_days(TimeSeriesSplit(3, gap=5)) == list_days(theirs)
@@ -93,6 +108,7 @@ def test_lazy_rows_stores_searches_and_comparisons_get_the_same_folds(tmp_path):
         ({"time": "day", "horizon": "soon"}, IncompatibleError, "no length of time"),
         ({"time": "day", "horizon": "50D"}, DataError, "no training rows"),
         ({"time": "day", "horizon": "1MS"}, IncompatibleError, "no length of time"),
+        ({"time": "day", "gap": pd.DateOffset(months=-1)}, IncompatibleError, "no length of time"),
         ({"time": "month"}, DataError, "needs dates or numbers"),
         ({"time": "date"}, DataError, "no such column"),
     ],

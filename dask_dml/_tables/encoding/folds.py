@@ -42,18 +42,26 @@ class ByValues:
         return _as_folds(reader.hash_rows(self.dropped).of_values if self.dropped else row_hashes)
 
 
+class _ByKeys:
+    """Rows with the same key share a fold."""
+
+    def assign(self, reader: FrameReader, row_hashes: Keys) -> NDArray[np.int64]:
+        """Return the fold of each row."""
+        return _as_folds(self.read_keys(reader, row_hashes))
+
+    def read_keys(self, reader: FrameReader, row_hashes: Keys) -> Keys | Array:
+        """Return a whole number for each row."""
+        raise NotImplementedError
+
+
 @dataclass(frozen=True)
-class ByGroup:
+class ByGroup(_ByKeys):
     """Rows with the same value in a column share a fold."""
 
     column: str
 
     def __str__(self) -> str:
         return f"folds by {self.column!r}"
-
-    def assign(self, reader: FrameReader, row_hashes: Keys) -> NDArray[np.int64]:
-        """Return the fold of each row."""
-        return _as_folds(self.read_keys(reader, row_hashes))
 
     def read_keys(self, reader: FrameReader, row_hashes: Keys) -> Keys:
         """Return a number for each row's group. A row without one goes by its values."""
@@ -65,7 +73,7 @@ class ByGroup:
 
 
 @dataclass(frozen=True)
-class ByPeriod:
+class ByPeriod(_ByKeys):
     """Consecutive periods of a date column are dealt out to the folds in turn."""
 
     column: str
@@ -74,10 +82,6 @@ class ByPeriod:
 
     def __str__(self) -> str:
         return f"folds by periods of {self.period_days:.2g} days of {self.column!r}"
-
-    def assign(self, reader: FrameReader, row_hashes: Keys) -> NDArray[np.int64]:
-        """Return the fold of each row."""
-        return _as_folds(self.read_keys(reader, row_hashes))
 
     def read_keys(self, reader: FrameReader, row_hashes: Keys) -> Array:
         """Return the number of each row's period. A row without a date goes by its values."""
