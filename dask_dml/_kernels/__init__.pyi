@@ -10,7 +10,10 @@ from dask_dml._numerics.loss.compiled import CompiledLoss, TermArrays
 from dask_dml._numerics.matrix.coded_rows import CodedRows, TableLayout
 from dask_dml._numerics.matrix.csr_rows import CsrRows
 from dask_dml._numerics.matrix.sampling import Subsample
+from dask_dml._partitions.values.parse_text import Vocabulary
+from dask_dml._partitions.values.texts import StringBuffers
 from dask_dml._solvers.linear_sums.dense_sums import GramPlan, LinearModel, Targets
+from dask_dml._tables.encoding.target_sums import Lines
 from dask_dml._utils.typing import Array
 from dask_dml.cluster._nearest_centers import AssignmentArrays, PreparedCenters
 from dask_dml.ensemble._bagging import CellFormat, ForestRules, GrowForest
@@ -117,8 +120,8 @@ def rank_columns(
     positions: NDArray[np.integer],
 ) -> int: ...
 def locate_in_union(
-    left: NDArray[np.int64],
-    right: NDArray[np.int64],
+    left: NDArray[np.int64 | np.uint64],
+    right: NDArray[np.int64 | np.uint64],
     left_positions: NDArray[np.int64],
     right_positions: NDArray[np.int64],
 ) -> int: ...
@@ -133,6 +136,23 @@ def add_statistics(
     has_earlier_rows: bool,
     total: Array,
 ) -> None: ...
+
+# tables/
+
+def hash_texts(texts: StringBuffers, keys: NDArray[np.uint64]) -> None: ...
+def factorize_texts(
+    texts: StringBuffers,
+    is_null: NDArray[np.bool_],
+    codes: NDArray[np.int32],
+    distinct: StringBuffers,
+) -> int: ...
+def take_texts(texts: StringBuffers, indices: NDArray[np.int64], taken: StringBuffers) -> None: ...
+def measure_texts(texts: StringBuffers, indices: NDArray[np.int64]) -> int: ...
+def mark_parsable(
+    texts: StringBuffers, known: Vocabulary, may_parse: NDArray[np.bool_]
+) -> None: ...
+def pool_rows(columns: Lines, destinations: NDArray[np.int32], pooled: Lines) -> None: ...
+def add_rows(left: Lines, right: Lines, total: Lines) -> None: ...
 
 # linear/dense_sums.cpp
 

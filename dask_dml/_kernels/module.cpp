@@ -18,6 +18,11 @@ void bind_sparse(Module& module);
 void bind_codes(Module& module);
 void bind_keys(Module& module);
 
+// tables/
+void bind_texts(Module& module);
+void bind_formats(Module& module);
+void bind_target_sums(Module& module);
+
 // linear/
 void bind_dense_sums(Module& module);
 void bind_wide_sums(Module& module);
@@ -101,6 +106,11 @@ void fill_module(Module& module) {
     bind_sparse(module);
     bind_codes(module);
     bind_keys(module);
+
+    // tables/
+    bind_texts(module);
+    bind_formats(module);
+    bind_target_sums(module);
 
     // linear/
     bind_dense_sums(module);

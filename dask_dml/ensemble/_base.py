@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, cast
+from typing import Any, ClassVar, NamedTuple, cast
 
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
@@ -26,7 +26,7 @@ from dask_dml._inputs.encoded_features import check_features_for_trees, check_ho
 from dask_dml._inputs.raw_input import read_like_training, remember_raw_columns
 from dask_dml._inputs.rows import Rows, open_rows
 from dask_dml._numerics.loss.losses import LinkFunction, Loss
-from dask_dml._numerics.matrix.operations import BlockMatrix, as_dense, is_csr
+from dask_dml._numerics.matrix.operations import BlockMatrix, is_csr
 from dask_dml._partitions.blocks.block_source import ArraySource, Source, keep_loaded
 from dask_dml._partitions.blocks.parties.access import MIN_GROUP_ROWS
 from dask_dml._partitions.collections.base_dataset import BaseDataset
@@ -43,7 +43,6 @@ from dask_dml._partitions.collections.dask_frames import (
     map_paired_partitions,
 )
 from dask_dml._partitions.values.origins import FeatureOrigin
-from dask_dml._partitions.values.targets import check_offset
 from dask_dml._runtime.party_sums import PartySums, open_party_sums
 from dask_dml._runtime.runtime import Arrange, ColumnRequest
 from dask_dml._runtime.supervision import supervised
@@ -55,7 +54,6 @@ from dask_dml._tables.encoding.category_codes import (
     get_table_meta,
 )
 from dask_dml._tables.encoding.encoders import FrameEncoder
-from dask_dml._utils.batches import predict_in_batches
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.objects import shorten_reprs
 from dask_dml._utils.param_validation import (
@@ -79,6 +77,14 @@ from dask_dml.ensemble._binning import (
     count_sample_rows,
     is_small_enough_to_fetch,
 )
+from dask_dml.ensemble._block_predictions import (
+    append_offset,
+    apply_to_predictions,
+    apply_with_last_column,
+    explain_block,
+    predict_labels,
+    predict_probabilities,
+)
 from dask_dml.ensemble._grower import TreeParameters
 from dask_dml.ensemble._holdout import Holdout
 from dask_dml.ensemble._party_bins import count_thresholds
@@ -88,17 +94,12 @@ from dask_dml.ensemble._predictor import Ensemble, Trees
 from dask_dml.ensemble._shap import (
     compute_expected_value,
     compute_feature_importances,
-    compute_shap_values,
 )
 from dask_dml.ensemble._solver import EnsembleState, TrainingSetup
 from dask_dml.errors import DataError, DataWarning, IncompatibleError
 
-if TYPE_CHECKING:
-    import pandas as pd
-
 # The target must fit in float32, because gradients are stored with that dtype.
 _MAX_TARGET = float(np.finfo(np.float32).max)
-_OFFSET_COLUMN = "__offset__"
 # A forecast's time is no feature beside its year and month. A plain number gets so many bins,
 # which show the latest level, but single out no days.
 _TIME_BINS = 8
@@ -240,7 +241,7 @@ class TreeEstimator(RunParameters, Estimator):
             range(len(self._ensemble.baseline)) if output is None else range(output, output + 1)
         )
         shape = (self.n_features_in_,) if len(outputs) == 1 else (self.n_features_in_, len(outputs))
-        explain = partial(_explain, self._ensemble, outputs, shape)
+        explain = partial(explain_block, self._ensemble, outputs, shape)
         return self._map_rows(explain, X, np.float64, shape)
 
     def _state(self) -> dict[str, Any]:
@@ -720,7 +721,7 @@ class TreeEstimator(RunParameters, Estimator):
         """Compute the raw predictions for X, add the offset if there is one, and transform them."""
         self._check_offset(offset, "predict")
         function, dtype, row_shape = output
-        predict = partial(_apply, function, self._ensemble)
+        predict = partial(apply_to_predictions, function, self._ensemble)
         rows = self._open_rows(X)
         if offset is None and (dataset := rows.pinned_columns) is not None:
             assert dataset.parties is not None
@@ -735,10 +736,10 @@ class TreeEstimator(RunParameters, Estimator):
         self._feature_schema.check_width(features.shape[1])
 
         # A dask DataFrame whose partitions match the offset's carries it as one more column.
-        joined = map_paired_partitions(_append_offset, rows.X, offset)
+        joined = map_paired_partitions(append_offset, rows.X, offset)
         if joined is not None:
             columns = range(*row_shape) if row_shape else None
-            return map_frame(partial(_apply_with_last_column, predict), joined, dtype, columns)
+            return map_frame(partial(apply_with_last_column, predict), joined, dtype, columns)
         if not rows.is_lazy:
             return predict(cast(BlockMatrix, features), offset)
 
@@ -773,11 +774,11 @@ class TreeClassifier(ClassifierMixin, WeightedClasses, TreeEstimator):
     def _probabilities(self) -> OutputTransform:
         """Return how raw predictions become class probabilities."""
         n_classes = len(self.classes_)
-        to_probabilities = partial(_predict_probabilities, self._get_loss(), n_classes)
+        to_probabilities = partial(predict_probabilities, self._get_loss(), n_classes)
         return OutputTransform(to_probabilities, row_shape=(n_classes,))
 
     def _prediction(self) -> OutputTransform:
-        to_labels = partial(_predict_labels, self._get_loss(), self.classes_)
+        to_labels = partial(predict_labels, self._get_loss(), self.classes_)
         return OutputTransform(to_labels, dtype=self.classes_.dtype)
 
     def _encode(self, summary: DataSummary) -> tuple[EncodeTarget, Array]:
@@ -819,46 +820,3 @@ def bin_rows(
         return bin_source(source, binner, n_outputs, holdout), lambda executor: executor
     binners = PartyBinners(binner, rows.pinned_columns)
     return binners.bin(source), partial(BoostingAtParties, binners=binners)
-
-
-def _apply(
-    function: Callable[[Array], Any], ensemble: Ensemble, X: BlockMatrix, offset: object = None
-) -> NDArray[Any]:
-    """Apply ``function`` to the ensemble's raw predictions for X, plus the offset if any."""
-    if offset is not None:
-        offset = check_offset(offset, X.shape[0])
-
-    def predict(rows: BlockMatrix, batch: slice) -> NDArray[Any]:
-        raw_predictions = ensemble.raw_predict(rows)
-        if offset is not None:
-            raw_predictions += offset[batch, None]
-        return np.asarray(function(raw_predictions))
-
-    return predict_in_batches(predict, X, len(ensemble.baseline))
-
-
-def _append_offset(part: pd.DataFrame, offset: pd.Series[Any]) -> pd.DataFrame:
-    return part.assign(**{_OFFSET_COLUMN: check_offset(offset, len(part))})
-
-
-def _apply_with_last_column(
-    apply: Callable[[BlockMatrix, object], BlockMatrix], X: BlockMatrix
-) -> BlockMatrix:
-    """Call ``apply(features, offset)`` for a block to which `_append_offset` added a column."""
-    offset = as_dense(X[:, [-1]])[:, 0]
-    return apply(X[:, :-1], offset)
-
-
-def _predict_probabilities(loss: Loss, n_classes: int, raw_predictions: Array) -> Array:
-    """Return the class probabilities; one column of ones if `fit` saw only one class."""
-    if n_classes > 1:
-        return loss.inverse_link(raw_predictions)
-    return np.ones((len(raw_predictions), 1))
-
-
-def _predict_labels(loss: Loss, classes: NDArray[Any], raw_predictions: Array) -> NDArray[Any]:
-    return np.asarray(classes[loss.inverse_link(raw_predictions).argmax(axis=1)])
-
-
-def _explain(ensemble: Ensemble, outputs: range, shape: tuple[int, ...], X: BlockMatrix) -> Array:
-    return compute_shap_values(ensemble, X, outputs).reshape(X.shape[0], *shape)

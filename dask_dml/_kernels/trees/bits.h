@@ -1,25 +1,12 @@
-// A hash function, and bitsets. Bit b of a bitset is bit `b % 64` of its word `b / 64`.
+// Bitsets. Bit b of a bitset is bit `b % 64` of its word `b / 64`.
 #pragma once
 
-#include "core/view.h"
+#include "core/hashing.h"
 
 namespace dml {
 
 constexpr Index WORD_BITS = 64;
 constexpr uint64_t ALL_BITS = ~uint64_t{0};
-constexpr uint64_t GOLDEN_RATIO = 0x9E3779B97F4A7C15;
-
-// The output function of splitmix64, as in _utils/splitmix.py.
-ALWAYS_INLINE uint64_t scramble(uint64_t bits) {
-    bits = (bits ^ (bits >> 30)) * 0xBF58476D1CE4E5B9;
-    bits = (bits ^ (bits >> 27)) * 0x94D049BB133111EB;
-    return bits ^ (bits >> 31);
-}
-
-// Hash 64 bits.
-ALWAYS_INLINE uint64_t mix_bits(uint64_t bits) {
-    return scramble(bits * GOLDEN_RATIO);
-}
 
 // Return how many words a bitset of `n_bits` has.
 ALWAYS_INLINE Index count_words(Index n_bits) {

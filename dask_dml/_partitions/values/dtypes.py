@@ -27,7 +27,8 @@ from dask_dml._compat.pandas import column_arrays
 from dask_dml._numerics.matrix.operations import Csr, as_dense
 from dask_dml._partitions.values import parse_text
 from dask_dml._partitions.values.dates import POSIX_FIRST_YEAR, Times
-from dask_dml._partitions.values.parse_text import BOOLEANS, ISO, NumberFormat, encode_text
+from dask_dml._partitions.values.parse_text import BOOLEANS, ISO, NumberFormat
+from dask_dml._partitions.values.texts import encode_text
 from dask_dml._utils.objects import get_library
 from dask_dml.errors import DataError
 

@@ -10,19 +10,22 @@ from __future__ import annotations
 import math
 import re
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
 from functools import cache
 from itertools import compress, product
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, NamedTuple, cast
 
 import numpy as np
 from numpy.typing import NDArray
 
+from dask_dml import _kernels
 from dask_dml._partitions.values import dates
+from dask_dml._partitions.values.category_keys import Keys, hash_name
 from dask_dml._partitions.values.dates import POSIX_FIRST_YEAR, Times
+from dask_dml._partitions.values.texts import as_large_strings, encode_text, get_buffers
 from dask_dml._utils.arrays import locate_largest, mark_run_starts
 from dask_dml._utils.objects import without_keys
 
@@ -101,11 +104,13 @@ _DATES = (
 )  # fmt: skip
 _CLOCKS = ("", " %H:%M", " %H:%M:%S", " %I:%M %p", " %I:%M:%S %p")
 _SWAP_DAY_AND_MONTH = str.maketrans("dm", "md")
-_MONTHS = (
-    "jan(?:uary)?|feb(?:ruary)?|mar(?:ch)?|apr(?:il)?|may|june?|july?|aug(?:ust)?"
-    "|sep(?:t|tember)?|oct(?:ober)?|nov(?:ember)?|dec(?:ember)?"
-)
-_WEEKDAYS = "(?:mon|tue|tues|wed|wednes|thu|thurs|fri|sat|satur|sun)(?:day)?"
+_MONTH_NAMES = (
+    "january", "february", "march", "april", "may", "june",
+    "july", "august", "september", "october", "november", "december",
+)  # fmt: skip
+_MONTHS = "|".join([*_MONTH_NAMES, "sept", *(name[:3] for name in _MONTH_NAMES)])
+_DAY_NAMES = ("mon", "tue", "tues", "wed", "wednes", "thu", "thurs", "fri", "sat", "satur", "sun")
+_WEEKDAYS = "|".join(name + ending for name in _DAY_NAMES for ending in ("day", ""))
 _ORDINALS = "st|nd|rd|th"
 _DIRECTIVES = {
     "%Y": r"\d{4}",
@@ -120,25 +125,15 @@ _LONE_DIGIT = re.compile(r"(?<=[-T ])(?=\d(?:[-T :]|$))")
 # What `strptime` would not take: a weekday, an ordinal's suffix, a month's further letters, and
 # that comma.
 _SURPLUS = re.compile(
-    rf"(?i)^{_WEEKDAYS},? |(?<=\d)(?:{_ORDINALS})|(?<=[a-z]{{3}})[a-z]*\.?|,(?= \d\d?:)"
+    rf"(?i)^(?:{_WEEKDAYS}),? |(?<=\d)(?:{_ORDINALS})|(?<=[a-z]{{3}})[a-z]*\.?|,(?= \d\d?:)"
 )
 ISO = "ISO8601"
 # Every run of letters that the formats above allow, in any case.
 _FORMAT_WORDS = "|".join([
     *sorted(unit for unit in UNITS if unit.isalpha()),
-    "inf|infinity",
-    f"t|z|utc|am|pm|{_MONTHS}|{_WEEKDAYS}|{_ORDINALS}",
-    "p|pt|dt|w|days?|h|hours?|m|min|minutes?|s|sec|seconds?|ms",
-])  # fmt: skip
-# The letters d (days) and e (exponent) abound in hashes, so they count only where they make sense.
-_PARSABLE = (
-    rf"(?is)^(?:[^a-z]*(?:e[^a-z]+|d\s*)?"
-    rf"|(?:[^a-z]*[de])?(?:^|[^a-z]+)(?:{_FORMAT_WORDS})(?:[^a-z].*)?"
-    rf"|\s*(?:{'|'.join(map(re.escape, sorted({*MISSING_MARKS, *BOOLEANS})))})\s*)$"
-)
-_PARSABLE_BY_PYTHON = re.compile(_PARSABLE, re.ASCII)
-# For up to this many strings, Python is done before Arrow has compiled `_PARSABLE`.
-_FEW_STRINGS = 200
+    f"inf|infinity|t|z|utc|am|pm|{_MONTHS}|{_WEEKDAYS}|{_ORDINALS}",
+    "p|pt|dt|w|day|days|h|hour|hours|m|min|minute|minutes|s|sec|second|seconds|ms",
+]).split("|")  # fmt: skip
 # The memory that a pattern takes in a `TextSummary`, with its count and its example.
 _PATTERN_BYTES = 220
 
@@ -156,7 +151,7 @@ def _compile_time_formats(*forms: str) -> re.Pattern[str]:
     alternatives = re.sub(r"%\w", translate, "|".join(map(re.escape, forms)))
     for plain, as_browsers_write in _BROWSER_GAPS.items():
         alternatives = alternatives.replace(plain, as_browsers_write)
-    return re.compile(f"(?:{_WEEKDAYS},? )?(?:{alternatives})", re.ASCII | re.IGNORECASE)
+    return re.compile(f"(?:(?:{_WEEKDAYS}),? )?(?:{alternatives})", re.ASCII | re.IGNORECASE)
 
 
 @dataclass(frozen=True)
@@ -244,22 +239,31 @@ class TextSummary:
         )
 
 
-def may_parse(text: pa.Array) -> NDArray[np.bool_]:
+class Vocabulary(NamedTuple):
+    """The sorted keys of what may occur in numbers and times, in lower case."""
+
+    words: Keys  # runs of letters
+    marks: Keys  # whole strings
+    max_bytes: int
+
+
+def _list_keys(words: Iterable[str]) -> Keys:
+    return np.unique(np.array([hash_name(word.lower()) for word in words], np.uint64))
+
+
+_VOCABULARY = Vocabulary(
+    _list_keys(_FORMAT_WORDS), _list_keys({*MISSING_MARKS, *BOOLEANS}), MAX_TEXT_BYTES
+)
+
+
+def may_parse(text: pa.Array | pa.ChunkedArray) -> NDArray[np.bool_]:
     """Return which strings may be a number, a time, a boolean or a missing-value marker.
 
-    This rules out most words and ids much faster than their patterns could be counted. ``text``
-    is an Arrow array without nulls.
+    This rules out most words and ids by their first letters, much faster than their patterns could
+    be counted. ``text`` has no nulls.
     """
-    from pyarrow import compute
-
-    is_short = compute.binary_length(text).to_numpy() <= MAX_TEXT_BYTES
-    short = text if is_short.all() else text.filter(is_short)
-    if len(short) <= _FEW_STRINGS:  # For so few, Python is faster than Arrow.
-        matches = [bool(_PARSABLE_BY_PYTHON.match(value)) for value in short.to_pylist()]
-    else:
-        matches = compute.match_substring_regex(short, _PARSABLE).to_numpy(zero_copy_only=False)
-    is_candidate = np.zeros(len(text), np.bool_)
-    is_candidate[is_short] = matches
+    is_candidate = np.empty(len(text), np.bool_)
+    _kernels.mark_parsable(get_buffers(as_large_strings(text)), _VOCABULARY, is_candidate)
     return is_candidate
 
 
@@ -654,19 +658,6 @@ def _factorize(text: pa.Array) -> tuple[NDArray[np.int32], list[str]]:
     return codes, values.to_pylist()
 
 
-def encode_text(text: pa.Array | pa.ChunkedArray) -> tuple[NDArray[np.int32], pa.Array]:
-    """Return each string's index among the distinct strings (-1 if null), and those strings."""
-    import pyarrow as pa
-
-    if not len(text):  # pyarrow 24 cannot combine the chunks of an empty dictionary array.
-        return np.empty(0, np.int32), pa.nulls(0, text.type)
-    encoded = text.dictionary_encode()
-    if isinstance(encoded, pa.ChunkedArray):
-        encoded = encoded.combine_chunks()
-    indices = encoded.indices.fill_null(-1) if encoded.null_count else encoded.indices
-    return indices.to_numpy(), encoded.dictionary
-
-
 def _encode_patterns(text: pa.Array) -> tuple[NDArray[np.int32], list[str]]:
     """Replace the digits of each string by 9, and factorize the resulting patterns.
 
@@ -683,9 +674,7 @@ def _replace_digits(text: pa.Array) -> pa.Array:
     import pyarrow as pa
     from pyarrow import compute
 
-    if isinstance(text, pa.ChunkedArray):
-        text = text.combine_chunks()
-    text = text.cast(pa.large_string())
+    text = as_large_strings(text)
     is_long = compute.greater(compute.binary_length(text), MAX_TEXT_BYTES)
     if compute.any(is_long).as_py():
         text = compute.if_else(is_long, _LONG, text)

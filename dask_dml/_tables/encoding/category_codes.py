@@ -17,7 +17,6 @@ from dask.base import is_dask_collection
 from numpy.typing import NDArray
 
 from dask_dml._compat.pandas import column_arrays
-from dask_dml._compat.sklearn import check_categorical_features
 from dask_dml._numerics.matrix.categorical import CategoricalBlock, empty_codes
 from dask_dml._partitions.blocks.block_source import DaskSource, Source
 from dask_dml._partitions.collections.base_dataset import BaseDataset
@@ -83,6 +82,8 @@ def detect_categorical_features(
         meta = np.empty((0, np.shape(X)[1]))
         if names is not None:
             meta = pd.DataFrame(meta, columns=list(names))
+    from dask_dml._compat.sklearn import check_categorical_features  # Workers do without it.
+
     is_categorical: NDArray[np.bool_] | None = check_categorical_features(meta, chosen)
     return is_categorical
 

@@ -12,14 +12,15 @@ import pyarrow as pa
 from numpy.typing import NDArray
 from pyarrow import compute
 
+from dask_dml import _kernels
 from dask_dml._partitions.values.category_keys import (
     ABSENT,
     Keys,
-    get_buffers,
     hash_names,
     locate_keys,
 )
 from dask_dml._partitions.values.factorized import FactorizedColumn
+from dask_dml._partitions.values.texts import get_buffers, take_texts
 from dask_dml._tables.encoding.target_sums import TargetSums
 from dask_dml._utils.arrays import mark_run_starts
 
@@ -63,7 +64,8 @@ class CategoryCounts:
             set_of_code = np.empty(len(keys), np.int32)
             set_of_code[order] = np.arange(len(keys))
             target = target.pool(categories.spread(set_of_code, missing=n_sets - 1), n_sets)
-        return cls(keys[order], categories.names.take(order), categories.counts[order], target)
+        names = take_texts(categories.names, order)
+        return cls(keys.take(order), names, categories.counts.take(order), target)
 
     @classmethod
     def of_mapping(cls, counts: Mapping[str, int]) -> CategoryCounts:
@@ -79,23 +81,22 @@ class CategoryCounts:
     def __add__(self, other: CategoryCounts) -> CategoryCounts:
         if not other and other.target is None:
             return self
-        keys = np.concatenate([self.keys, other.keys])
-        order = np.argsort(keys, kind="stable")  # This merges two sorted runs in linear time.
-        keys = keys[order]
-        starts_run = mark_run_starts(keys)  # A category that both sides have is a run of two keys.
-        run_starts = np.flatnonzero(starts_run)
-
         # Where each category of `self`, and then of `other`, is in the result.
-        positions = np.empty(len(keys), np.intp)
-        positions[order] = np.cumsum(starts_run) - 1
-        counts = np.zeros(len(run_starts), np.int64)
-        counts[positions[: len(self)]] = self.counts
-        counts[positions[len(self) :]] += other.counts
+        positions = np.empty(len(self) + len(other), np.intp)
+        own_positions, other_positions = np.split(positions, [len(self)])
+        n_categories = _kernels.locate_in_union(
+            self.keys, other.keys, own_positions, other_positions
+        )
+        sources = np.empty(n_categories, np.intp)
+        sources[positions] = np.arange(len(positions))
+        counts = np.zeros(n_categories, np.int64)
+        counts[own_positions] = self.counts
+        np.add.at(counts, other_positions, other.counts)
         return CategoryCounts(
-            keys=keys[run_starts],
-            names=pa.concat_arrays([self.names, other.names]).take(order[run_starts]),
+            keys=np.concatenate([self.keys, other.keys]).take(sources),
+            names=take_texts(pa.concat_arrays([self.names, other.names]), sources),
             counts=counts,
-            target=self._add_targets(other, positions, len(run_starts)),
+            target=self._add_targets(other, positions, n_categories),
             n_uncounted=self.n_uncounted + other.n_uncounted,
             evicted_keys=_merge_smallest(self.evicted_keys, other.evicted_keys),
         )
@@ -204,7 +205,7 @@ class CategoryCounts:
         return replace(
             self,
             keys=self.keys[kept],
-            names=self.names.take(kept),
+            names=take_texts(self.names, kept),
             counts=self.counts[kept],
             target=target,
             n_uncounted=self.n_uncounted + int(self.counts[evicted].sum()),

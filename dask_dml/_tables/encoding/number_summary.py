@@ -11,12 +11,14 @@ from numpy.typing import NDArray
 
 from dask_dml._numerics.matrix.statistics import ColumnStatistics, value_statistics
 from dask_dml._utils.arrays import mark_run_starts
+from dask_dml._utils.batches import batch_slices
 from dask_dml._utils.typing import Array
 
 # A column with at most this many distinct numbers gets value counts, because they may be codes.
 MAX_COUNTED_NUMBERS = 100
 # Sorting a column is slow, so a subsample of about this many rows is checked first.
 _PROBE_ROWS = 500
+_MERGED_VALUES = 2**17  # of a sample at a time, so that no third copy of it is needed
 
 
 class CountLimit(NamedTuple):
@@ -198,8 +200,11 @@ def _merge_samples(first: Array, second: Array, kept_rows: NDArray[np.intp]) -> 
     n_first = first.shape[1]
     n_kept_first = np.searchsorted(kept_rows, n_first)
     sample = np.empty((len(first), len(kept_rows)))
-    sample[:, :n_kept_first] = first.take(kept_rows[:n_kept_first], axis=1)
-    sample[:, n_kept_first:] = second.take(kept_rows[n_kept_first:] - n_first, axis=1)
+    first_rows = kept_rows[:n_kept_first]
+    second_rows = kept_rows[n_kept_first:] - n_first
+    for tile in batch_slices(len(sample), max(_MERGED_VALUES // max(len(kept_rows), 1), 1)):
+        sample[tile, :n_kept_first] = first[tile].take(first_rows, axis=1)
+        sample[tile, n_kept_first:] = second[tile].take(second_rows, axis=1)
     return sample
 
 

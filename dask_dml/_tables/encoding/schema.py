@@ -22,7 +22,6 @@ import numpy as np
 import pandas as pd
 from dask.delayed import delayed
 
-from dask_dml._compat.sklearn import is_cross_validating
 from dask_dml._numerics.matrix.categorical import coded_row_nbytes
 from dask_dml._partitions.collections.base_dataset import BaseDataset
 from dask_dml._partitions.collections.compute import compute_tasks, snapshot_function
@@ -348,6 +347,8 @@ class BatchCheck:
 
 def is_partial(step: object) -> bool:
     """Whether a fitted step sees only a partition, or a fold, which may hold out whole groups."""
+    from dask_dml._compat.sklearn import is_cross_validating  # Workers do without its 70 MB.
+
     return "_sees_parts" in vars(step) or is_cross_validating()
 
 

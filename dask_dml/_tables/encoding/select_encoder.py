@@ -326,8 +326,9 @@ def detect_times(name: str, table: TableSummary) -> tuple[str, Calendar] | None:
     """Return the format and the statistics of a column's times, if most of its values are times."""
     column = table.columns[name]
     form = _select_time_format(name, table)
-    times = table.times(name, form)
-    return (form, times) if 2 * times.days.n_finite > _count_given(column, table.n_rows) else None
+    n_times = column.times.days.n_finite + column.text.count_times(form)
+    are_most_times = 2 * n_times > _count_given(column, table.n_rows)
+    return (form, table.times(name, form)) if are_most_times else None
 
 
 def _try_times(name: str, table: TableSummary, options: EncoderOptions) -> EncoderChoice | None:

@@ -9,7 +9,7 @@ row. The module `summarize` computes the summaries.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, NamedTuple
@@ -305,11 +305,14 @@ class TableSummary:
         n_first = len(self.ranks)
         new_positions = _NewPositions(first=positions[:n_first], second=positions[n_first:])
 
-        non_numeric = {
-            name: self._get_non_numeric(name).merge(other._get_non_numeric(name), new_positions)
+        def merge(name: str) -> NonNumericSummary:
+            return self._get_non_numeric(name).merge(other._get_non_numeric(name), new_positions)
+
+        max_sizes = {
+            name: sum(table._get_non_numeric(name).categories.nbytes for table in (self, other))
             for name in {**self.non_numeric, **other.non_numeric}
         }
-        evict_rare_categories(non_numeric, self.options)
+        non_numeric = evict_rare_categories(merge, max_sizes, self.options)
         types = self.types.copy()
         for j in np.flatnonzero(types != other.types):
             types[j] = join_types(types[j], other.types[j])
@@ -445,35 +448,48 @@ def compute_count_limit(categories: CategoryCounts, options: SummaryOptions) -> 
     return max(n_fitting, MAX_COUNTED_CATEGORIES)
 
 
-def evict_rare_categories(columns: dict[str, NonNumericSummary], options: SummaryOptions) -> None:
-    """Cut the category counts of a table down to their limits, in place.
+def evict_rare_categories(
+    make_column: Callable[[str], NonNumericSummary],
+    max_sizes: Mapping[str, int],
+    options: SummaryOptions,
+) -> dict[str, NonNumericSummary]:
+    """Return a table's columns, with their category counts cut down to their limits.
 
-    The columns in ``options.counted`` each have their own limit. The others share one budget.
+    The columns in ``options.counted`` each have their own limit. The others share one budget, and
+    leave what they do not need to the larger ones. Only one column at a time is made whole.
     """
-    sizes = {
-        name: column.categories.nbytes
-        for name, column in columns.items()
-        if name not in options.counted
-    }
-    share_bytes = compute_fair_share(sizes.values(), CATEGORY_BUDGET_BYTES)
-    for name, column in columns.items():
-        if name in options.counted:
-            n_kept = compute_count_limit(column.categories, options)
-        elif sizes[name] > share_bytes:
-            n_kept = max(column.categories.count_fitting(share_bytes), options.min_categories)
-        else:
-            continue
+    columns = dict.fromkeys(max_sizes, _ONLY_NUMBERS)
+    free_bytes: float = CATEGORY_BUDGET_BYTES
+    n_sharing = sum(name not in options.counted for name in columns)
+    for name in sorted(max_sizes, key=max_sizes.__getitem__):
+        column = make_column(name)
         counts = column.categories
-        words = column.evicted_words
-        has_times = 2 * column.text.times.total() > column.text.n_known
-        may_hold_text = name in options.possible_texts and not has_times
-        holds_text = name in options.texts or (may_hold_text and have_several_words(counts.names))
-        if holds_text and counts.target is not None:
-            words += count_words(counts, np.flatnonzero(~counts.select_frequent(n_kept)))
-        columns[name] = replace(
-            column, categories=counts.keep_frequent(n_kept), evicted_words=words
-        )
+        if name in options.counted:
+            column = _evict(column, name, compute_count_limit(counts, options), options)
+        else:
+            share_bytes = free_bytes / n_sharing
+            free_bytes -= min(counts.nbytes, share_bytes)
+            n_sharing -= 1
+            if counts.nbytes > share_bytes:
+                n_kept = max(counts.count_fitting(share_bytes), options.min_categories)
+                column = _evict(column, name, n_kept, options)
+        columns[name] = column
     _evict_words_and_numbers(columns)
+    return columns
+
+
+def _evict(
+    column: NonNumericSummary, name: str, n_kept: int, options: SummaryOptions
+) -> NonNumericSummary:
+    """Keep a column's most frequent categories, and of the others only the words."""
+    counts = column.categories
+    words = column.evicted_words
+    has_times = 2 * column.text.times.total() > column.text.n_known
+    may_hold_text = name in options.possible_texts and not has_times
+    holds_text = name in options.texts or (may_hold_text and have_several_words(counts.names))
+    if holds_text and counts.target is not None:
+        words += count_words(counts, np.flatnonzero(~counts.select_frequent(n_kept)))
+    return replace(column, categories=counts.keep_frequent(n_kept), evicted_words=words)
 
 
 def _evict_words_and_numbers(columns: dict[str, NonNumericSummary]) -> None:

@@ -73,7 +73,7 @@ if TYPE_CHECKING:
 # The sum has a method ``finish``.
 Summarizer: TypeAlias = Callable[..., Any]
 
-_BATCH_BYTES = 2**24
+_BATCH_BYTES = 2**23
 _CELL_BYTES = 8
 # A partition without a usable index gets a range of this many row ids.
 _IDS_PER_PARTITION = 2**40
@@ -380,7 +380,8 @@ def _summarize_batch(batch: Sequence[_WaitingPartition], options: SummaryOptions
         counts = CategoryCounts.of_rows(reader.read_categories(j), row_sums)
         non_numeric[names[j]] = NonNumericSummary(whole_numbers=counts)
         reader.release(j)
-    evict_rare_categories(non_numeric, options)
+    sizes = {name: column.categories.nbytes for name, column in non_numeric.items()}
+    non_numeric = evict_rare_categories(non_numeric.pop, sizes, options)
 
     is_column_empty = n_missing == len(frame)
     return TableSummary(

@@ -9,13 +9,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple, Self
 
 import numpy as np
 import pandas as pd
 import scipy.sparse
-from numpy.typing import NDArray
+from numpy.typing import DTypeLike, NDArray
 
+from dask_dml import _kernels
 from dask_dml._numerics.matrix.operations import Csr
 from dask_dml._numerics.matrix.statistics import Moments
 from dask_dml._partitions.values.category_keys import Keys
@@ -33,6 +34,32 @@ MAX_TARGET_CLASSES = 100
 _N_POWERS = 3
 _INDEX_BYTES = 4
 _ALL_GROUPS = np.ones(N_GROUPS, bool)
+
+
+class Lines(NamedTuple):
+    """The rows of a CSR matrix or the columns of a CSC matrix, as the kernels take them."""
+
+    data: NDArray[Any]
+    indices: NDArray[np.int32]
+    indptr: NDArray[np.int32]
+
+    @classmethod
+    def of(cls, matrix: Any, dtype: DTypeLike | None = None) -> Self:
+        """Return the arrays of a matrix whose indices are sorted."""
+        data = np.asarray(matrix.data, dtype)
+        return cls(data, np.asarray(matrix.indices, np.int32), np.asarray(matrix.indptr, np.int32))
+
+    @classmethod
+    def allocate(cls, n_entries: int, n_rows: int, dtype: DTypeLike) -> Self:
+        """Return room for a kernel's result."""
+        indices = np.empty(n_entries, np.int32)
+        return cls(np.empty(n_entries, dtype), indices, np.empty(n_rows + 1, np.int32))
+
+    def to_matrix(self, n_columns: int) -> Csr:
+        """Copy the rows that a kernel has written, without the unused room."""
+        used = slice(self.indptr[-1])
+        arrays = self.data[used].copy(), self.indices[used].copy(), self.indptr
+        return scipy.sparse.csr_array(arrays, (len(self.indptr) - 1, n_columns))
 
 
 @dataclass(frozen=True, eq=False)
@@ -91,18 +118,13 @@ class TargetSums:
 
         Set i, which is row i of the matrix, goes into ``destinations[i]``.
         """
-        # In CSC format, `indices` holds each entry's row, so renumbering them moves the entries.
-        csc = self._by_column
-        new_rows = destinations.astype(np.int32, copy=False).take(csc.indices)
-        moved = scipy.sparse.csc_array((csc.data, new_rows, csc.indptr), (n_sets, csc.shape[1]))
-        matrix = moved.tocsr()  # a counting sort, after which equal cells are adjacent
-        matrix.has_sorted_indices = True
-        matrix.sum_duplicates()
-        return replace(self, matrix=matrix.copy())  # The copy frees the room of the duplicates.
+        pooled = Lines.allocate(self.matrix.nnz, n_sets, self.matrix.dtype)
+        _kernels.pool_rows(self._by_column, destinations.astype(np.int32, copy=False), pooled)
+        return replace(self, matrix=pooled.to_matrix(self.matrix.shape[1]))
 
     @cached_property
-    def _by_column(self) -> scipy.sparse.csc_array:
-        return scipy.sparse.csc_array(self.matrix)
+    def _by_column(self) -> Lines:
+        return Lines.of(self.matrix.tocsc())
 
     def spread(self, positions: NDArray[np.intp], n_sets: int) -> TargetSums:
         """Insert empty rows into the matrix, so that row i becomes row ``positions[i]``.
@@ -124,8 +146,12 @@ class TargetSums:
     def __add__(self, other: TargetSums) -> TargetSums:
         """Add the sums set by set. The two may have seen different labels."""
         first, second = self._align(other)
-        # SciPy leaves room for the entries of both terms, which the copy gives back.
-        return replace(first, matrix=(first.matrix + second.matrix).copy())
+        dtype = np.result_type(first.matrix.dtype, second.matrix.dtype)
+        left, right = (Lines.of(term.matrix, dtype) for term in (first, second))
+        n_sets, n_columns = first.matrix.shape
+        total = Lines.allocate(len(left.data) + len(right.data), n_sets, dtype)
+        _kernels.add_rows(left, right, total)
+        return replace(first, matrix=total.to_matrix(n_columns))
 
     def _align(self, other: TargetSums) -> tuple[TargetSums, TargetSums]:
         """Give both the same labels, or make both continuous with the same shift."""
@@ -165,6 +191,7 @@ class TargetSums:
         else:  # the binomial expansion of (y - self.shift + step) ** p
             conversion = np.array([[1.0, step, step * step], [0.0, 1.0, 2 * step], [0.0, 0.0, 1.0]])
         matrix = self.matrix @ scipy.sparse.csr_array(np.kron(conversion, np.eye(N_GROUPS)))
+        matrix.sort_indices()
         return replace(self, matrix=matrix, labels=None, shift=shift)
 
     def count_labels(self) -> Array:

@@ -19,10 +19,10 @@ from pyarrow import compute
 from dask_dml._partitions.values.category_keys import (
     Keys,
     cut_by_bytes,
-    get_buffers,
     hash_names,
     locate_keys,
 )
+from dask_dml._partitions.values.texts import StringBuffers, encode_text, get_buffers, take_texts
 from dask_dml._tables.encoding.category_counts import N_EXTRA_SETS, CategoryCounts
 from dask_dml._tables.encoding.category_table import CategoryTable
 from dask_dml._utils.typing import Array
@@ -61,7 +61,7 @@ def count_words(texts: CategoryCounts, positions: NDArray[np.intp]) -> CategoryC
     total = CategoryCounts()
     for batch, (words, keys, occurs) in _split_in_batches(texts.names.take(positions)):
         by_text = texts.target.take(positions[batch])
-        by_word = replace(by_text, matrix=occurs.T.tocsr() @ by_text.matrix)
+        by_word = replace(by_text, matrix=(occurs.T.tocsr() @ by_text.matrix).sorted_indices())
         total += CategoryCounts(
             keys=keys,
             names=words,
@@ -110,15 +110,13 @@ def _split(texts: pa.LargeStringArray) -> _SplitTexts:
     lists = compute.ascii_split_whitespace(_separate_words(texts))
     tokens = lists.flatten()
     is_word = compute.binary_length(tokens).to_numpy() > 0
-    encoded = tokens.filter(is_word).dictionary_encode()
-    keys, firsts, columns = np.unique(
-        hash_names(encoded.dictionary), return_index=True, return_inverse=True
-    )
+    codes, words = encode_text(tokens.filter(is_word))
+    keys, firsts, columns = np.unique(hash_names(words), return_index=True, return_inverse=True)
     rows = lists.value_parent_indices().to_numpy()[is_word]
-    cells = rows.astype(np.int32), columns.astype(np.int32)[encoded.indices.to_numpy()]
+    cells = rows.astype(np.int32), columns.astype(np.int32)[codes]
     # A word counts once in a text, since a sum of booleans is a boolean.
     occurs = scipy.sparse.csr_array((np.ones(len(rows), bool), cells), (len(texts), len(keys)))
-    return _SplitTexts(encoded.dictionary.take(firsts), keys, occurs)
+    return _SplitTexts(take_texts(words, firsts), keys, occurs)
 
 
 def _separate_words(texts: pa.LargeStringArray) -> pa.LargeStringArray:
@@ -130,7 +128,7 @@ def _separate_words(texts: pa.LargeStringArray) -> pa.LargeStringArray:
         texts = compute.replace_with_mask(texts, is_unicode, separated)
     data, offsets = get_buffers(texts)
     spaced = data.tobytes().lower().translate(_PUNCTUATION_TO_SPACE)
-    return pa.LargeStringArray.from_buffers(len(texts), pa.py_buffer(offsets), pa.py_buffer(spaced))
+    return StringBuffers(np.frombuffer(spaced, np.uint8), offsets).to_arrow()
 
 
 def _separate_unicode(texts: pa.LargeStringArray) -> pa.LargeStringArray:

@@ -32,6 +32,7 @@ from dask_dml._partitions.values.parse_text import (
     NumberFormat,
     TextSummary,
 )
+from dask_dml._partitions.values.texts import encode_text
 from dask_dml._utils.arrays import locate_largest
 from dask_dml.errors import IngestError
 
@@ -483,7 +484,7 @@ def _compose_accents(text: pa.Array) -> pa.Array:
     if is_ascii or not pc.any(pc.match_substring_regex(text, _ACCENTS)).as_py():
         return text
     # Arrow's `utf8_normalize` would also replace symbols and some Chinese characters.
-    codes, words = parse_text.encode_text(text)
+    codes, words = encode_text(text)
     accented = re.compile(f".{_ACCENTS}+")
     composed = [
         accented.sub(lambda letter: unicodedata.normalize("NFC", letter[0]), word)

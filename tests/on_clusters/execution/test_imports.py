@@ -100,6 +100,19 @@ def test_a_worker_that_only_adds_up_numbers_imports_no_large_library(tmp_path):
         assert list_libraries(client) == {"zarr"}
 
 
+@pytest.mark.slow
+def test_the_default_pipeline_leaves_a_worker_without_scikit_learn(tmp_path):
+    ids, x = np.random.default_rng(0).integers(500, size=(2, 4_000))
+    table = pd.DataFrame({"id": ids.astype(str) + "x", "x": x, "y": (ids + x) // 500})
+    table.to_parquet(tmp_path / "rows.parquet")
+    with start_worker(n_threads=1) as client:
+        frame = dml.read_frame(tmp_path / "rows.parquet")
+        X = frame.drop(columns="y")
+        model = dml.tabular_pipeline("classifier", max_iter=2).fit(X, frame["y"])
+        assert len(model.predict_proba(X).compute()) == len(table)
+        assert list_libraries(client) == {"pandas", "pyarrow"}
+
+
 def load_class(path):
     module, _, name = path.rpartition(".")
     return getattr(import_module(module), name)

@@ -1,0 +1,121 @@
+// Rules out the strings that cannot be a number or a time; see `may_parse` in parse_text.py.
+#include "core/bisect.h"
+#include "tables/texts.h"
+
+namespace dml {
+namespace {
+
+constexpr Index MAX_BYTES = 63;  // One bit for each of them leaves a last one free.
+
+// See `Vocabulary` in _partitions/values/parse_text.py.
+struct Vocabulary {
+    View<const uint64_t> words;
+    View<const uint64_t> marks;
+    Index max_bytes;
+    FIELDS(words, marks, max_bytes)
+};
+
+// Sorted keys, behind a table of flags that rules out nearly all others in one step.
+class KeySet {
+  public:
+    explicit KeySet(View<const uint64_t> keys) : keys_(keys) {
+        for (Index i = 0; i < keys.size(); i++) {
+            may_have_[keys[i] % N_FLAGS] = true;
+        }
+    }
+
+    ALWAYS_INLINE bool has(uint64_t key) const {
+        if (!may_have_[key % N_FLAGS]) {
+            return false;
+        }
+        const Index at = bisect(keys_.size(), [&](Index i) { return keys_[i] < key; });
+        return at < keys_.size() && keys_[at] == key;
+    }
+
+  private:
+    static constexpr uint64_t N_FLAGS = 4096;
+
+    View<const uint64_t> keys_;
+    std::array<bool, N_FLAGS> may_have_ = {};
+};
+
+// Some bytes of a string.
+struct Run {
+    Index start;
+    Index stop;
+};
+
+// A short string in lower case, and where its letters are.
+class Spelling {
+  public:
+    explicit Spelling(Text text) : size_(text.size) {
+        for (Index k = 0; k < size_; k++) {
+            const uint8_t byte = text.room[k];
+            const bool is_letter = static_cast<uint8_t>((byte | LOWER_CASE) - 'a') <= 'z' - 'a';
+            const bool is_space = byte == ' ' || static_cast<uint8_t>(byte - '\t') <= '\r' - '\t';
+            bytes_[k] = byte | (is_letter * LOWER_CASE);
+            letters_ |= uint64_t{is_letter} << k;
+            visible_ |= uint64_t{!is_space} << k;
+        }
+    }
+
+    // The letters d (days) and e (exponent) abound in hashes, so they count only where they make
+    // sense: as the only letter, or before a known word.
+    bool may_parse(const KeySet& words, const KeySet& marks) const {
+        if (letters_ == 0) {
+            return true;
+        }
+        const Run stripped{__builtin_ctzll(visible_), 64 - __builtin_clzll(visible_)};
+        const Run first = find_letters(0);
+        if (words.has(compute_key(first)) || marks.has(compute_key(stripped))) {
+            return true;
+        }
+        const uint8_t letter = first.stop == first.start + 1 ? bytes_[first.start] : 0;
+        if (letter != 'd' && letter != 'e') {
+            return false;
+        }
+        const bool has_more_letters = (letters_ >> first.stop) != 0;
+        if (has_more_letters) {
+            return words.has(compute_key(find_letters(first.stop)));
+        }
+        return letter == 'e' ? first.stop < size_ : first.stop == stripped.stop;
+    }
+
+  private:
+    static constexpr uint8_t LOWER_CASE = 0x20;
+
+    // Return the next run of letters, of which there must be one.
+    Run find_letters(Index from) const {
+        const Index start = from + __builtin_ctzll(letters_ >> from);
+        return {start, start + __builtin_ctzll(~(letters_ >> start))};
+    }
+
+    uint64_t compute_key(Run run) const {
+        const View<const uint8_t> room(bytes_.data(), {Index{sizeof bytes_}});
+        return Text{room.slice(run.start, room.size()), run.stop - run.start}.compute_key();
+    }
+
+    std::array<uint8_t, MAX_BYTES + WORD_BYTES> bytes_ = {};
+    Index size_;
+    uint64_t letters_ = 0;
+    uint64_t visible_ = 0;
+};
+
+void mark_parsable(Texts texts, const Vocabulary& known, View<bool> may_parse) {
+    require_shape("may_parse", may_parse, {texts.size()});
+    checked_index("max_bytes", known.max_bytes, MAX_BYTES + 1);
+    const KeySet words(known.words);
+    const KeySet marks(known.marks);
+    for (Index i = 0; i < texts.size(); i++) {
+        const Text text = texts[i];
+        may_parse[i] = text.size <= known.max_bytes && Spelling(text).may_parse(words, marks);
+    }
+}
+
+}  // namespace
+
+void bind_formats(Module& module) {
+    module.add_kernel<mark_parsable>("mark_parsable", "texts, known, may_parse");
+}
+
+}  // namespace dml

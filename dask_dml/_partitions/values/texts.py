@@ -1,0 +1,74 @@
+"""Arrow's strings as plain buffers, and the kernels that factorize and select them."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple, Self
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dask_dml import _kernels
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+
+class StringBuffers(NamedTuple):
+    """The UTF-8 bytes of n strings, and the n + 1 offsets at which they start and end."""
+
+    data: NDArray[np.uint8]
+    offsets: NDArray[np.int64]
+
+    @classmethod
+    def allocate(cls, n_strings: int, n_bytes: int) -> Self:
+        """Return room for a kernel's result."""
+        return cls(np.empty(n_bytes, np.uint8), np.empty(n_strings + 1, np.int64))
+
+    def to_arrow(self) -> pa.LargeStringArray:
+        """Return an array that shares these buffers."""
+        import pyarrow as pa
+
+        return pa.LargeStringArray.from_buffers(
+            len(self.offsets) - 1, pa.py_buffer(self.offsets), pa.py_buffer(self.data)
+        )
+
+
+def as_large_strings(text: pa.Array | pa.ChunkedArray) -> pa.LargeStringArray:
+    """Return strings in one piece, with offsets of 64 bits."""
+    import pyarrow as pa
+
+    if text.type != pa.large_string():
+        text = text.cast(pa.large_string())
+    if isinstance(text, pa.ChunkedArray):
+        return text.chunk(0) if text.num_chunks == 1 else text.combine_chunks()
+    return text
+
+
+def get_buffers(names: pa.LargeStringArray) -> StringBuffers:
+    """Return the buffers of an Arrow array, which may be a slice of a larger one."""
+    if not len(names):
+        return StringBuffers(np.empty(0, np.uint8), np.zeros(1, np.int64))
+    _, offset_buffer, data_buffer = names.buffers()
+    offsets = np.frombuffer(offset_buffer, np.int64, len(names) + 1, 8 * names.offset)
+    data = np.frombuffer(data_buffer or b"", np.uint8)[offsets[0] : offsets[-1]]
+    return StringBuffers(data, offsets - offsets[0] if offsets[0] else offsets)
+
+
+def encode_text(text: pa.Array | pa.ChunkedArray) -> tuple[NDArray[np.int32], pa.LargeStringArray]:
+    """Return each string's index among the distinct strings (-1 if null), and those strings."""
+    text = as_large_strings(text)
+    buffers = get_buffers(text)
+    is_null = np.asarray(text.is_null()) if text.null_count else np.empty(0, np.bool_)
+    codes = np.empty(len(text), np.int32)
+    room = StringBuffers.allocate(len(text), len(buffers.data))
+    n_distinct = _kernels.factorize_texts(buffers, is_null, codes, room)
+    offsets = room.offsets[: n_distinct + 1].copy()
+    return codes, StringBuffers(room.data[: offsets[-1]].copy(), offsets).to_arrow()
+
+
+def take_texts(names: pa.LargeStringArray, indices: NDArray[np.intp]) -> pa.LargeStringArray:
+    """Select among strings without nulls, several times as fast as Arrow's ``take``."""
+    buffers = get_buffers(names)
+    taken = StringBuffers.allocate(len(indices), _kernels.measure_texts(buffers, indices))
+    _kernels.take_texts(buffers, indices, taken)
+    return taken.to_arrow()
