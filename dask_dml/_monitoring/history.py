@@ -9,7 +9,6 @@ from typing import Any
 
 import numpy as np
 import pandas as pd
-from numpy.typing import NDArray
 
 from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.loop import Event, FitEnded, FitStarted, RoundEnded, RunSpec, StageStarted
@@ -66,52 +65,34 @@ class WorkerTimes:
     """
 
     def __init__(self) -> None:
-        # Each worker's row of `_times_s`, which has its totals of these three.
-        self._row_of: dict[str, int] = {}
-        self._times_s = np.empty((0, 3))
-        # The last round's workers and their indices in `_times_s`, cached since they rarely change.
-        self._last_workers: list[str] = []
-        self._last_rows = np.empty(0, np.intp)
+        self._times_s: dict[str, tuple[float, float, float]] = {}  # the totals of these three
         self._placement: Mapping[int, str] = {}
         self._block_ranges: dict[str, str] = {}
 
-    def add(self, result: RoundResult[Any]) -> NDArray[np.float64]:
-        """Record a round, and return the compute time of each worker in it."""
-        workers = list(result.busy_s)
-        if workers != self._last_workers:
-            self._update_workers(workers)
-        busy_s = np.fromiter(result.busy_s.values(), float, len(workers))
-        busiest_s = busy_s.max(initial=0.0)
-        sending_s = np.full(len(workers), max(result.seconds - busiest_s, 0.0))
-        self._times_s[self._last_rows] += np.column_stack([busy_s, busiest_s - busy_s, sending_s])
+    def add(self, result: RoundResult[Any]) -> None:
+        """Record a round."""
+        busiest_s = max(result.busy_s.values(), default=0.0)
+        sent_s = max(result.seconds - busiest_s, 0.0)
+        for worker, busy_s in result.busy_s.items():
+            computing_s, waiting_s, sending_s = self._times_s.get(worker, (0.0, 0.0, 0.0))
+            waited_s = busiest_s - busy_s
+            self._times_s[worker] = computing_s + busy_s, waiting_s + waited_s, sending_s + sent_s
         # Reformat the workers' block ranges only if the round has a new map of blocks to workers.
         if result.placement and result.placement is not self._placement:
             self._block_ranges = _name_blocks(result.placement)
             self._placement = result.placement
-        return busy_s
-
-    def _update_workers(self, workers: list[str]) -> None:
-        """Look up the workers' rows of ``_times_s``, and add rows for those that are new."""
-        newcomers = [worker for worker in workers if worker not in self._row_of]
-        for worker in newcomers:
-            self._row_of[worker] = len(self._row_of)
-        self._times_s = np.concatenate([self._times_s, np.zeros((len(newcomers), 3))])
-        self._last_workers = workers
-        self._last_rows = np.array([self._row_of[worker] for worker in workers], np.intp)
 
     def describe(self) -> dict[str, dict[str, Any]]:
         """Return each worker's seconds spent computing, waiting and sending, and its blocks."""
-        # Another thread may just have added a worker that has no times yet, hence `strict=False`.
+        # Another thread may add a worker meanwhile, hence the copy.
         return {
             worker: {
-                "computing_s": computing,
-                "waiting_s": waiting,
-                "sending_s": sending,
+                "computing_s": float(computing),
+                "waiting_s": float(waiting),
+                "sending_s": float(sending),
                 "blocks": self._block_ranges.get(worker, ""),
             }
-            for worker, (computing, waiting, sending) in zip(
-                list(self._row_of), self._times_s.tolist(), strict=False
-            )
+            for worker, (computing, waiting, sending) in self._times_s.copy().items()
         }
 
 
@@ -190,10 +171,11 @@ class History:
             self._add_round(event)
 
     def _add_round(self, event: RoundEnded) -> None:
-        busy_s = self.workers.add(event.result)
-        busiest_index = int(busy_s.argmax())
-        mean_s = float(busy_s.mean())
-        max_s = float(busy_s[busiest_index])
+        self.workers.add(event.result)
+        busy_s = event.result.busy_s
+        busiest = max(busy_s, key=busy_s.__getitem__)
+        mean_s = float(sum(busy_s.values())) / len(busy_s)
+        max_s = float(busy_s[busiest])
         self.add_faults(event.result.faults, event.round)
         self.sent_bytes += event.result.nbytes
         if event.validation_loss < (self.best["loss"] if self.best else np.inf):
@@ -212,10 +194,10 @@ class History:
                 "seconds": event.result.seconds,
                 "busy_s": max_s,
                 "balance": max_s / mean_s if mean_s > 0.0 else 1.0,
-                "busiest": list(event.result.busy_s)[busiest_index],
+                "busiest": busiest,
                 "bytes": event.result.nbytes,
                 "passes": event.passes,
-                "workers": len(event.result.busy_s),
+                "workers": len(busy_s),
                 "faults": len(event.result.faults),
                 "order": event.order,
                 "n_iter": event.n_iter,

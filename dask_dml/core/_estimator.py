@@ -38,6 +38,7 @@ from dask_dml._inputs.set_output import RowTransformer
 from dask_dml._jobs.placement import keep_with_data
 from dask_dml._monitoring.diagnosis import Diagnosis, diagnose
 from dask_dml._monitoring.stages import TrackedCall, track_call
+from dask_dml._numerics.environment import describe_environment
 from dask_dml._partitions.blocks.block_source import Source
 from dask_dml._partitions.blocks.cache.fit_cache import FitCache
 from dask_dml._partitions.blocks.parties.results import Placement
@@ -55,6 +56,7 @@ from dask_dml._runtime.supervision import open_scope
 from dask_dml._storage.models.persistence import Storable
 from dask_dml._topologies.topology import TrainingPlan
 from dask_dml._utils.call_site import warn_at_call_site
+from dask_dml._utils.objects import without_keys
 from dask_dml._utils.param_validation import check_parameters, with_parameters, wrong_argument
 from dask_dml._utils.paths import without_secrets
 from dask_dml._utils.typing import Array
@@ -69,6 +71,7 @@ if TYPE_CHECKING:
 
 # With no more rows than this, it is not suspicious if most have a class of their own.
 _FEW_ROWS = 20
+_HISTORY_TABLES = ("history_", "faults_")
 _TARGET_KINDS = {ClassifierMixin: TargetKind.CLASSES, RegressorMixin: TargetKind.NUMBERS}
 
 P = ParamSpec("P")
@@ -240,20 +243,22 @@ class Estimator(FitsNearWorkers, Storable):
                 del state[name]
         # The tables of the history are dropped too, since skops, and so MLflow, rejects DataFrames.
         if "_history" in state:
-            state.pop("history_", None)
-            state.pop("faults_", None)
+            state = without_keys(state, _HISTORY_TABLES)
         return state
 
     if not TYPE_CHECKING:  # mypy would accept any attribute name if it saw `__getattr__`
 
         def __getattr__(self, name: str) -> Any:
-            """Rebuild the tables that `__getstate__` has dropped, when they are first needed."""
-            if name in ("history_", "faults_") and "_history" in vars(self):
+            """Build the tables of the history, which would double the time of a small fit."""
+            if name in _HISTORY_TABLES and "_history" in vars(self):
                 self.history_ = self._history.frame()
                 self.faults_ = self._history.faults_frame()
                 self.history_.attrs["environment"] = dict(self.environment_)
                 return vars(self)[name]
             return super().__getattr__(name)
+
+    def __dir__(self) -> list[str]:
+        return sorted({*super().__dir__(), *(_HISTORY_TABLES if "_history" in vars(self) else ())})
 
     def __deepcopy__(self, memo: dict[int, object]) -> Self:
         # Unlike pickling, copying keeps the lazy attributes.
@@ -315,10 +320,10 @@ class Estimator(FitsNearWorkers, Storable):
             with open_run(source, settings, resumption, plan_shuffle, cache) as run:
                 yield replace(run, on_summary=check_features)
         self._feature_schema.record(rows, len(run.source.feature_names))
-        self.history_ = run.history.frame()
-        self.faults_ = run.history.faults_frame()
         self._history = run.history
-        self.environment_ = dict(self.history_.attrs["environment"])
+        self.environment_ = describe_environment()
+        for name in _HISTORY_TABLES:  # They are built when they are first needed.
+            vars(self).pop(name, None)
 
     @contextmanager
     def _open_pass(self, data: Rows | Source) -> Iterator[Run]:

@@ -144,10 +144,9 @@ class Trees:
         """
         if tree == len(self):
             return len(self.columns), len(self.words)
-        starts = np.append(self.roots[:, 0], len(self.columns))
-        # A tree's leaves all point to a dummy bitset, which comes before those of its splits.
-        first_word = self.rules[starts[tree] : starts[tree + 1]].min()
-        return int(starts[tree]), int(first_word)
+        stop = self.roots.item(tree + 1, 0) if tree + 1 < len(self) else len(self.columns)
+        # A tree's last node is a leaf, whose dummy bitset comes before those of the tree's splits.
+        return self.roots.item(tree, 0), self.rules.item(stop - 1)
 
     @property
     def is_split(self) -> NDArray[np.bool_]:
