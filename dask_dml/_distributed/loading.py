@@ -182,11 +182,13 @@ def cut_out(block: int, request: BlockRequest) -> HeldChunk:
     whole.store.manager.make_room()
     if request.rows == WHOLE and not request.given:
         return whole
-    rows = read_rows(request)
-    if request.rows != WHOLE:
-        rows = deepcopy(rows)  # A view would keep the whole chunk in memory.
     fields = (*whole.spec.fields, *request.given)
-    part = hold_rows(whole.spec._replace(name=f"{whole.spec.name}-{block}", fields=fields), rows)
+    part = HeldChunk(whole.spec._replace(name=f"{whole.spec.name}-{block}", fields=fields), None)
+    with suppress(ChunkLostError):  # A round will bring a loader.
+        rows = read_rows(request)
+        if request.rows != WHOLE:
+            rows = deepcopy(rows)  # A view would keep the whole chunk in memory.
+        part.put(without_none(rows._asdict()))
     if whole.load is not None:
         part.load = slice_loader(whole.load, ChunkSlice(block, request.rows))
     if (derived := whole.derived.pop(block, None)) is not None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import operator
 import pickle
 import threading
@@ -13,8 +14,6 @@ from functools import partial
 from typing import Any, NamedTuple, TypeVar
 from uuid import uuid4
 from weakref import WeakSet
-
-import cloudpickle
 
 from dask_dml._engine.query import Block, StaleBlockError, Step
 from dask_dml._engine.sums import count_bytes, waiting_sums_pager
@@ -33,7 +32,7 @@ from dask_dml._partitions.memory.buffer_manager import requeue
 from dask_dml._partitions.values.masks import fill_masked
 from dask_dml._utils.context import set_within
 from dask_dml._utils.functions import CallOnLoad
-from dask_dml._utils.packing import packed_function, unpickle
+from dask_dml._utils.packing import packed_function, pickle_within, unpickle
 from dask_dml.errors import ClusterError
 
 T = TypeVar("T")
@@ -43,6 +42,8 @@ Fields = dict[str, Any]
 # Each thread may have a dozen partial sums. If memory is short, those that take more than this
 # fraction of it wait on disk.
 _LARGE_SUM_FRACTION = 0.01
+# A larger loader does not travel with its chunk. The first round that needs one brings it.
+_MAX_LOADER_BYTES = 2**17
 
 
 class ChunkLostError(ClusterError):
@@ -171,14 +172,18 @@ class HeldChunk:
         return sum(buffer.nbytes for buffer in self._buffers.values())
 
     def __reduce__(self) -> tuple[object, ...]:
-        """A copy has either the rows and the states, or only the loader."""
+        """A copy has either the rows and the states, or at most the loader."""
         keeps_rows = self.spec.is_private or self._travels_without_rows
         values = None if keeps_rows else self.peek(self.spec.fields)
         # The receiver may not have imported this package yet.
         restore = CallOnLoad(pickle.loads, packed_function(_restore_chunk))
         if values is None:
+            # Dask sends any number of such chunks at once, and each loader may hold an encoder.
+            is_supplied = self.spec.has_source and not self.spec.is_private
+            max_bytes = _MAX_LOADER_BYTES if is_supplied else math.inf
+            pickled = self.load and pickle_within(self.load, max_bytes)
             # Dask unpickles in the event loop, and would wait for ever if that failed.
-            load = self.load and partial(_call_pickled, cloudpickle.dumps(self.load))
+            load = pickled and partial(_call_pickled, pickled)
             return operator.call, (restore, self.spec, load, {}, {})
         states = {block: dict(derived.states) for block, derived in list(self.derived.items())}
         # The loader stays behind, since it may hold a large encoder.

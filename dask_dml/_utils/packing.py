@@ -104,6 +104,26 @@ def unpickle(pickled: bytes) -> Any:
     return SafeImportUnpickler(io.BytesIO(pickled)).load()
 
 
+class _LimitedBuffer(io.BytesIO):
+    def __init__(self, max_bytes: float) -> None:
+        self._max_bytes = max_bytes
+
+    def write(self, data: Any) -> int:
+        if self.tell() + memoryview(data).nbytes > self._max_bytes:
+            raise BufferError
+        return super().write(data)
+
+
+def pickle_within(value: object, max_bytes: float) -> bytes | None:
+    """Pickle a value, or return None as soon as it proves to take more than ``max_bytes``."""
+    buffer = _LimitedBuffer(max_bytes)
+    try:
+        cloudpickle.dump(value, buffer)
+    except BufferError:
+        return None
+    return buffer.getvalue()
+
+
 class _TaskPickler(cloudpickle.Pickler):
     """A pickler that writes an index in place of each reference to another task's result.
 

@@ -1,8 +1,11 @@
 """Blocks that do not fit in the workers' memory are read from their local disks."""
 
 from contextlib import closing
+from itertools import chain
 from pathlib import Path
+from types import SimpleNamespace
 
+import cloudpickle
 import dask
 import dask.array as da
 import numpy as np
@@ -16,6 +19,7 @@ import dask_dml as dml
 from dask_dml._distributed.dispatcher import Dispatcher
 from dask_dml._distributed.executor import ClusterExecutor
 from dask_dml._distributed.worker_registry import WorkerRegistry
+from dask_dml._engine.held_chunks import HeldChunk
 from dask_dml._faults.detection.failure_detector import MemoryGauge
 from dask_dml._faults.recovery.retries import RoundRecovery
 from dask_dml._partitions.blocks.block_source import dask_source
@@ -213,6 +217,35 @@ def test_damaged_chunks_that_have_no_loader_get_one(client, fill_memory, on_roun
     damaging = on_round(0, lambda: damage_three(list_cache_files(*folders)))
     np.testing.assert_array_equal(model.set_params(callbacks=[damaging]).fit(X, y).coef_, expected)
     assert damaging.done
+
+
+@pytest.mark.parametrize("n_chunks", [2, 20])
+def test_the_chunks_of_a_retired_worker_do_not_each_carry_an_encoder(
+    client, fill_memory, on_round, n_chunks
+):
+    """Without their rows, Dask takes them to be tiny, and sends them all in one message."""
+
+    def measure_chunks(dask_worker):
+        chunks = [each for each in dask_worker.data.values() if isinstance(each, HeldChunk)]
+        return [len(cloudpickle.dumps(chunk)) for chunk in chunks]
+
+    def retire():
+        sizes.extend(chain(*client.run(measure_chunks).values()))
+        client.retire_workers(workers_of(client)[:1])
+
+    def encode(block, encoder):
+        return block * encoder.table[2]
+
+    sizes = []
+    encoder = dask.delayed(SimpleNamespace(table=np.arange(200_000.0)))
+    X = da.random.default_rng(0).normal(size=(80_000, 30), chunks=(80_000 // n_chunks, -1))
+    X = X.map_blocks(encode, encoder, meta=X._meta)
+    y = X[:, 0] * X[:, 1] > 0
+    expected = clone(LINEAR).fit(X, y).coef_
+    fill_memory()
+    fitted = clone(LINEAR).set_params(callbacks=[on_round(1, retire)]).fit(X, y)
+    np.testing.assert_array_equal(fitted.coef_, expected)
+    assert max(sizes) < 100_000
 
 
 @pytest.mark.parametrize("is_full_from_the_start", [True, False])
