@@ -42,6 +42,9 @@ from dask_dml._utils.typing import Array
 MAX_GRAM_FEATURES = 2000
 # Eigenvalues below this fraction of the largest one have fewer than eight correct digits.
 _MIN_ACCURATE_EIGENVALUE = 1e-8
+# After products in float32, an eigenvalue has fewer than six correct digits if its features cancel
+# to less than this fraction of their own squares.
+_MIN_ROUGH_EIGENVALUE = 0.05
 # The refinement pass divides each eigenvector by its singular value. The divisor is at least this
 # fraction of the largest singular value, because smaller values are only rounding error.
 _MIN_SINGULAR_VALUE = 1e-7
@@ -145,6 +148,8 @@ class Eigensolver(Solver[EigensolverState]):
     tol: float
     seed: int
     columns: NDArray[np.intp] | None  # indices of the features to use; None for all
+    # The diagonal of the scatter matrix, if its products were rounded to float32.
+    rough_squares: Array | None = None
 
     def start(self) -> EigensolverState:
         n_columns = len(self.mean)
@@ -187,8 +192,11 @@ class Eigensolver(Solver[EigensolverState]):
         if not state.ending:
             return state
         smallest_accurate = _MIN_ACCURATE_EIGENVALUE * state.squares[0]
-        is_accurate = state.squares[: self.n_accurate] >= smallest_accurate
-        if is_accurate.all():
+        is_accurate = state.squares >= smallest_accurate
+        if self.rough_squares is not None:
+            squares_of_features = state.vectors**2 @ self.rough_squares
+            is_accurate &= state.squares >= _MIN_ROUGH_EIGENVALUE * squares_of_features
+        if is_accurate[: self.n_accurate].all():
             return replace(state, reason=state.ending)
 
         # One more pass refines the small eigenvalues, with projections of about unit norm.

@@ -252,7 +252,10 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
             has_scatter_matrix = len(feature_names) <= MAX_GRAM_FEATURES
             first_pass = run.summarize(
                 LinearDataSummaryQuery(
-                    TargetKind.NONE, feature_names, with_moments=has_scatter_matrix
+                    TargetKind.NONE,
+                    feature_names,
+                    with_moments=has_scatter_matrix,
+                    allows_rough=True,
                 )
             )
             summary = first_pass.total
@@ -305,6 +308,7 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
             columns = _select_used_columns(summary, n_vectors)
             n_accurate = n_wanted
 
+        is_rough = summary.moments is not None and summary.moments.is_rough
         # The solver centers the data. Appending `offset` as an extra row undoes that.
         offset = np.zeros(n_columns) if self._is_centered else np.sqrt(n_rows) * mean
         used = slice(None) if columns is None else columns
@@ -319,6 +323,7 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
             tol=self.tol,
             seed=draw_seed(self.random_state),
             columns=columns,
+            rough_squares=feature_moments.scatter if is_rough else None,
         )
 
     def _check_rank(self, n_rows: int) -> None:

@@ -285,3 +285,23 @@ def test_sparse_rows_have_the_likelihood_of_dense_ones(rows):
     model = PCA(3).fit(X)
     sparse = model.score_samples(scipy.sparse.csr_array(X))
     np.testing.assert_allclose(sparse, model.score_samples(X), rtol=1e-9)
+
+
+@pytest.mark.parametrize(
+    "spoil",
+    [
+        lambda X: X,
+        lambda X: X + 1e4,
+        lambda X: X * 1e18,
+        lambda X: X * 1e-25,
+        lambda X: X + 300 * X[:, :1],
+    ],
+    ids=["plain", "far from zero", "huge", "tiny", "collinear"],
+)
+def test_a_long_table_of_float32_gets_the_exact_components(spoil):
+    values = np.random.default_rng(0).normal(size=(30_000, 12)) * 0.7 ** np.arange(12)
+    X = spoil(values).astype(np.float32)
+    found = PCA(4).fit(X)
+    exact = sklearn.decomposition.PCA(4, svd_solver="full").fit(X.astype(np.float64))
+    np.testing.assert_allclose(found.components_, exact.components_, atol=1e-6)
+    np.testing.assert_allclose(found.singular_values_, exact.singular_values_, rtol=2e-6)

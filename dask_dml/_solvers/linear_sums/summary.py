@@ -22,6 +22,7 @@ from dask_dml._engine.data_summary import (
 )
 from dask_dml._engine.query import Block
 from dask_dml._engine.sums import add_results, count_bytes, values_of
+from dask_dml._numerics.blas import single_threaded_blas
 from dask_dml._numerics.loss.losses import (
     SquaredLoss,
 )
@@ -35,12 +36,17 @@ from dask_dml._partitions.blocks.block_source import RawBlock
 from dask_dml._solvers.linear_sums.block_sums import Statistics, block_statistics
 from dask_dml._solvers.linear_sums.request import Request
 from dask_dml._utils.arrays import aligned_floats, take_optional
+from dask_dml._utils.batches import batch_slices
 from dask_dml._utils.typing import Array
 
 # `block_moments` centers a block on the mean of its first `_PILOT_ROWS` rows. Using the exact mean
 # would take an extra pass over the block.
 _PILOT_ROWS = 256
 _SAMPLE_SEED = 20091
+# `rough_moments` takes blocks of at least so many values, whose ranges are within this factor of 1.
+_MIN_ROUGH_VALUES = 2**17
+_MAX_SPREAD = 1e12
+_TILE_ROWS = 2048
 
 
 @dataclass(frozen=True)
@@ -53,9 +59,11 @@ class JointMoments(Moments):
 
     n_rows: int = 0
     n_targets: int = 1
+    is_rough: bool = False  # see `rough_moments`
 
     def __add__(self, other: Self) -> Self:
-        return replace(super().__add__(other), n_rows=self.n_rows + other.n_rows)
+        is_rough = self.is_rough or other.is_rough
+        return replace(super().__add__(other), n_rows=self.n_rows + other.n_rows, is_rough=is_rough)
 
     @staticmethod
     def _square(deviation: Any, weight: Any) -> Any:
@@ -138,6 +146,34 @@ def block_moments(
         n_rows=len(values),
         n_targets=n_targets,
     )
+
+
+def _suits_float32(X: BlockMatrix, summary: DataSummary) -> bool:
+    """Whether a block is float32, and large, and its products neither overflow nor underflow."""
+    if not isinstance(X, np.ndarray) or X.dtype != np.float32 or X.size < _MIN_ROUGH_VALUES:
+        return False
+    spreads = summary.upper - summary.lower
+    is_moderate = (spreads > 1.0 / _MAX_SPREAD) & (spreads < _MAX_SPREAD)
+    return bool((is_moderate | (spreads == 0.0)).all())
+
+
+def rough_moments(X: NDArray[np.float32], mean: Array) -> JointMoments:
+    """Like `block_moments` with a target of zeros, in half the time, given the features' means.
+
+    Centered tiles are multiplied in float32 and added in float64. The error of an entry is 1e-7 to
+    2e-6 of the root of its two diagonal entries' product.
+    """
+    n_rows, n_columns = X.shape
+    center = mean.astype(np.float32)
+    scatter = np.zeros((n_columns + 1, n_columns + 1))
+    of_features = scatter[:-1, :-1]
+    room = np.empty((_TILE_ROWS, n_columns), np.float32)
+    with single_threaded_blas():
+        for rows in batch_slices(n_rows, _TILE_ROWS):
+            tile = np.subtract(X[rows], center, out=room[: len(X[rows])])
+            of_features += tile.T @ tile
+    of_features -= n_rows * np.outer(mean - center, mean - center)
+    return JointMoments(float(n_rows), np.append(mean, 0.0), scatter, n_rows=n_rows, is_rough=True)
 
 
 def _sum_products(
@@ -240,6 +276,8 @@ class LinearDataSummaryQuery(DataSummaryQuery):
     sample_fraction: float = 0.0
     with_moments: bool = False
     with_predecessors: bool = False
+    # Whether, for data without a target, the moments of float32 blocks may be `rough_moments`.
+    allows_rough: bool = False
 
     is_bulky = True  # the subsample can be large
 
@@ -259,7 +297,11 @@ class LinearDataSummaryQuery(DataSummaryQuery):
                 summary, sample=(RawBlock(block.X[drawn], block.y[drawn], drawn_weight),)
             )
         if self.with_moments:
-            summary = replace(summary, moments=block_moments(block.X, block.y, weight))
+            if self.allows_rough and weight is None and _suits_float32(block.X, summary):
+                moments = rough_moments(np.asarray(block.X), summary.mean)
+            else:
+                moments = block_moments(block.X, block.y, weight)
+            summary = replace(summary, moments=moments)
         if self.with_predecessors and not isinstance(block.X, np.ndarray):
             summary = replace(summary, predecessors=compute_predecessors(block.X))
         return summary
