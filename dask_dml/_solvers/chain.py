@@ -52,9 +52,6 @@ class OptimizerChain(Generic[A, B]):
     # `MAX_ITER` if the second optimizer only bounds the gap and takes no steps.
     after: frozenset[str] = frozenset({CONVERGED})
     label: str = ""  # name of the chain; defaults to the first optimizer's name
-    # Saves a pass if the second optimizer starts by asking for the first one's last gradient. Both
-    # must ask only for gradients of all rows.
-    reuses_gradient: bool = False
 
     @property
     def name(self) -> str:
@@ -87,11 +84,8 @@ class OptimizerChain(Generic[A, B]):
         switched = replace(
             state, first=first_state, second=self.second.start(first_state.point), is_second=True
         )
-        if self.reuses_gradient:
-            evaluated_point = self.first.ask(state.first).point
-            if np.array_equal(evaluated_point, first_state.point):
-                # `evaluation` was taken where the second optimizer starts, so it serves both.
-                return self._tell_second(switched, evaluation)
+        if _are_same_gradient(self.first.ask(state.first), self.second.ask(switched.second)):
+            return self._tell_second(switched, evaluation)  # This saves a pass.
         return switched.with_progress_of(first_state, reason="")
 
     def _tell_second(
@@ -109,3 +103,13 @@ class OptimizerChain(Generic[A, B]):
         if has_stopped_short and state.first.reason == MAX_ITER:
             reason = MAX_ITER
         return replace(state, second=second_state).with_progress_of(second_state, reason=reason)
+
+
+def _are_same_gradient(*specs: EvaluationSpec) -> bool:
+    """Whether both ask for just the gradient of all rows, at one point."""
+    first, second = specs
+    are_plain = all(
+        spec.order == 1 and spec.fraction == 1.0 and spec.preconditioner_point is None
+        for spec in specs
+    )
+    return are_plain and np.array_equal(first.point, second.point)

@@ -74,8 +74,9 @@ class GapCertificate(Optimizer[GapCertificateState]):
         new_slopes = self.free @ evaluation.gradient  # along each unpenalized direction
         if not state.is_evaluated:
             # In solver coordinates the curvature is at most about 1, so the minimum along the free
-            # directions is at least about ``norm(new_slopes)`` away. Start at twice that distance.
-            radius = 2.0 * float(np.linalg.norm(new_slopes))
+            # directions is at least about ``norm(new_slopes)`` away. Going too far costs nothing,
+            # since the tangents are interpolated, whereas stopping short costs a pass.
+            radius = 16.0 * float(np.linalg.norm(new_slopes))
             state = replace(state, value=evaluation.value, radius=radius)
         # If the objective still slopes the same way as the mean of the earlier points does, the
         # minimum lies further out.

@@ -174,7 +174,7 @@ def choose_preconditioned(
         f"{problem.summary.n_rows:,} rows and {problem.n_coordinates:,} coefficients: too many for "
         "Hessians, so that of the frequent features serves as preconditioner"
     )
-    optimizer = _with_certificate(lbfgs, problem, goal, reuses_gradient=True)
+    optimizer = _with_certificate(lbfgs, problem, goal)
     if problem.has_affordable_hessian and not _is_certified_by_penalty(problem, goal):
         # Newton's method runs only if rounding errors in the gradient keep that bound above `tol`.
         optimizer = OptimizerChain(optimizer, Newton(goal), tol)
@@ -484,9 +484,7 @@ def _is_fully_penalized(problem: Problem, goal: Goal) -> bool:
     return bool((is_penalized | problem.free_directions.any(axis=0)).all())
 
 
-def _with_certificate(
-    optimizer: Optimizer[Any], problem: Problem, goal: Goal, *, reuses_gradient: bool = False
-) -> Optimizer[Any]:
+def _with_certificate(optimizer: Optimizer[Any], problem: Problem, goal: Goal) -> Optimizer[Any]:
     """Follow `optimizer` with a `GapCertificate`, which bounds the optimality gap from gradients.
 
     This is done only if the intercepts are unpenalized and all other coefficients are penalized.
@@ -496,10 +494,4 @@ def _with_certificate(
     if not len(free) or not _is_fully_penalized(problem, goal):
         return optimizer
     certificate = GapCertificate(goal, problem.absolute_weights, free)
-    return OptimizerChain(
-        optimizer,
-        certificate,
-        goal.tol,
-        after=frozenset({CONVERGED, MAX_ITER}),
-        reuses_gradient=reuses_gradient,
-    )
+    return OptimizerChain(optimizer, certificate, goal.tol, after=frozenset({CONVERGED, MAX_ITER}))
