@@ -225,7 +225,8 @@ def _compute_probabilities(joint: Array) -> Array:
 
 def _normalize(joint: Array) -> Array:
     """Convert log P(x, y) to log P(y | x)."""
-    return np.asarray(joint - logsumexp(joint, axis=1, keepdims=True))
+    # NumPy reduces short rows several times as fast if they are stored by columns.
+    return np.asarray(joint - logsumexp(np.asfortranarray(joint), axis=1, keepdims=True))
 
 
 @init_accepts_dask_ml_arguments

@@ -8,7 +8,7 @@ order of summation, and with it the last bits of fitted models.
 
 - ``core``: views of arrays, SIMD vectors, exponentials, and the binding to Python;
 - ``matrix``: moments and products of dense, sparse and categorical blocks;
-- ``tables``: strings and the sums of their categories;
+- ``tables``: strings, the sums of their categories, and numbers with gaps;
 - ``loss``: losses and their derivatives;
 - ``linear``, ``trees``, ``cluster``, ``recommendation``: the loops of each family of models.
 

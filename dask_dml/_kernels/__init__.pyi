@@ -15,7 +15,8 @@ from dask_dml._partitions.values.texts import StringBuffers
 from dask_dml._solvers.linear_sums.dense_sums import GramPlan, LinearModel, Targets
 from dask_dml._tables.encoding.target_sums import Lines
 from dask_dml._utils.typing import Array
-from dask_dml.cluster._nearest_centers import AssignmentArrays, PreparedCenters
+from dask_dml.cluster._nearest_centers import AssignmentArrays
+from dask_dml.cluster._seeding import Points
 from dask_dml.ensemble._bagging import CellFormat, ForestRules, GrowForest
 from dask_dml.ensemble._binning import BinLayout, Binner
 from dask_dml.ensemble._block_state import BlockArrays, Partition
@@ -151,6 +152,8 @@ def measure_texts(texts: StringBuffers, indices: NDArray[np.int64]) -> int: ...
 def mark_parsable(
     texts: StringBuffers, known: Vocabulary, may_parse: NDArray[np.bool_]
 ) -> None: ...
+def write_patterns(texts: StringBuffers, max_bytes: int, patterns: StringBuffers) -> None: ...
+def describe_values(columns: Array, out: Array) -> None: ...
 def pool_rows(columns: Lines, destinations: NDArray[np.int32], pooled: Lines) -> None: ...
 def add_rows(left: Lines, right: Lines, total: Lines) -> None: ...
 
@@ -224,18 +227,20 @@ def weigh_change(
 # cluster/dense_assignment.cpp
 
 NEAREST_TILE_ROWS: int
-PANEL_CENTERS: int
 
 def assign_dense(
     X: NDArray[np.floating],
     weight: Array,
     origin: Array,
-    centers: PreparedCenters,
+    centers: Array,
     out: AssignmentArrays,
 ) -> None: ...
 
 # cluster/sparse_assignment.cpp
 
+def choose_seeds(
+    points: Points, weight: Array, trials: Array, swaps: Array, centers: NDArray[np.int64]
+) -> None: ...
 def assign_csr(
     X: CsrRows, weight: Array, shift: Array, centers: Array, out: AssignmentArrays
 ) -> None: ...

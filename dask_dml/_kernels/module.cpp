@@ -22,6 +22,7 @@ void bind_keys(Module& module);
 void bind_texts(Module& module);
 void bind_formats(Module& module);
 void bind_target_sums(Module& module);
+void bind_values(Module& module);
 
 // linear/
 void bind_dense_sums(Module& module);
@@ -32,6 +33,7 @@ void bind_gains(Module& module);
 // cluster/ and recommendation/
 void bind_dense_assignment(Module& module);
 void bind_sparse_assignment(Module& module);
+void bind_seeding(Module& module);
 void bind_factors(Module& module);
 void bind_ranking(Module& module);
 
@@ -111,6 +113,7 @@ void fill_module(Module& module) {
     bind_texts(module);
     bind_formats(module);
     bind_target_sums(module);
+    bind_values(module);
 
     // linear/
     bind_dense_sums(module);
@@ -121,6 +124,7 @@ void fill_module(Module& module) {
     // cluster/ and recommendation/
     bind_dense_assignment(module);
     bind_sparse_assignment(module);
+    bind_seeding(module);
     bind_factors(module);
     bind_ranking(module);
 

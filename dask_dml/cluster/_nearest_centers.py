@@ -2,30 +2,17 @@
 
 from __future__ import annotations
 
-import math
 from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from dask_dml import _kernels
-from dask_dml._kernels import PANEL_CENTERS
 from dask_dml._numerics.matrix.csr_rows import CsrRows
 from dask_dml._numerics.matrix.moments import dense_pieces
 from dask_dml._numerics.matrix.operations import Csr, split_center
 from dask_dml._numerics.matrix.padding import pad_length, pad_with_zeros
 from dask_dml._utils.typing import Array
-
-
-class PreparedCenters(NamedTuple):
-    """The cluster centers in the layouts that the kernel needs, with `origin` subtracted."""
-
-    exact: Array  # one row per center, padded with zeros to a multiple of eight features
-    squares: Array  # the squared norm of each center
-    largest_square: float
-    # The negated centers in float32, and half their squared norms; see `_prepare_centers`.
-    panels: NDArray[np.float32]
-    half_squares: NDArray[np.float32]
 
 
 class AssignmentArrays(NamedTuple):
@@ -58,39 +45,15 @@ def assign_rows(
     """
     k, p = centers.shape
     n_padded = pad_length(p)
-    prepared = _prepare_centers(centers - origin, n_padded)
+    centers = np.ascontiguousarray(centers)
     padded_origin = pad_with_zeros(origin)
     cluster_weights = np.zeros(k)
     sums = np.zeros((k, n_padded))
     for rows, piece in dense_pieces(X, _kernels.NEAREST_TILE_ROWS):
         piece_weight = np.empty(0) if weight is None else weight[rows]
         out = AssignmentArrays(cluster_weights, sums, labels[rows], distance2[rows])
-        _kernels.assign_dense(piece, piece_weight, origin=padded_origin, centers=prepared, out=out)
+        _kernels.assign_dense(piece, piece_weight, origin=padded_origin, centers=centers, out=out)
     return cluster_weights, sums[:, :p].copy()
-
-
-def _prepare_centers(centers: Array, n_padded: int) -> PreparedCenters:
-    """Pad the centers to whole panels and to ``n_padded`` features, and lay them out.
-
-    A panel is a group of `PANEL_CENTERS` centers. Those that only pad it get an infinite score.
-    """
-    k, p = centers.shape
-    n_panels = math.ceil(k / PANEL_CENTERS)
-    exact = np.zeros((n_panels * PANEL_CENTERS, n_padded))
-    exact[:k, :p] = centers
-    is_padding = np.arange(len(exact)) >= k
-    with np.errstate(over="ignore"):
-        squares = (exact * exact).sum(axis=1)
-        # The score is |c|**2 / 2 - x @ c. With negated centers, the kernel only has to add.
-        panels = -exact[:, :p].reshape(n_panels, PANEL_CENTERS, p).transpose(0, 2, 1)
-        half_squares = np.where(is_padding, np.inf, 0.5 * squares)
-        return PreparedCenters(
-            exact=exact,
-            squares=squares,
-            largest_square=float(squares.max()),
-            panels=np.ascontiguousarray(panels, np.float32),
-            half_squares=np.ascontiguousarray(half_squares, np.float32),
-        )
 
 
 def assign_sparse_rows(

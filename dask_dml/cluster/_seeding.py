@@ -6,9 +6,10 @@ means of many small clusters, which are obtained by repeatedly splitting larger 
 
 References
 ----------
-Bahmani et al. 2012, "Scalable k-means++"; Veach & Guibas 1995, for the multiple importance sampling
-weights; Lattanzi & Sohler 2019, "A better k-means++ algorithm via local search"; Linde, Buzo & Gray
-1980, "An algorithm for vector quantizer design", for the splitting.
+Arthur & Vassilvitskii 2007, "k-means++"; Bahmani et al. 2012, "Scalable k-means++"; Veach & Guibas
+1995, for the multiple importance sampling weights; Lattanzi & Sohler 2019, "A better k-means++
+algorithm via local search"; Linde, Buzo & Gray 1980, "An algorithm for vector quantizer design",
+for the splitting.
 """
 
 from __future__ import annotations
@@ -16,17 +17,19 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 
 import numpy as np
 import scipy.sparse
 from numpy.typing import NDArray
-from sklearn.cluster import kmeans_plusplus
 
+from dask_dml import _kernels
 from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.query import Query
 from dask_dml._engine.solver import CONVERGED, Solver, State
+from dask_dml._numerics.matrix.csr_rows import CsrRows
 from dask_dml._numerics.matrix.operations import BlockMatrix, stack_mixed_rows
+from dask_dml._numerics.matrix.padding import pad_with_zeros
 from dask_dml._partitions.blocks.parties.access import MIN_GROUP_ROWS
 from dask_dml._utils.arrays import locate_largest
 from dask_dml._utils.typing import Array
@@ -37,7 +40,6 @@ from dask_dml.cluster._lloyd import (
     SelectedRows,
     SumsWithInertias,
     choose_origin,
-    compute_squared_distances,
     dense,
 )
 from dask_dml.errors import DataError
@@ -49,6 +51,9 @@ _N_DRAWS = 3
 _SAMPLE_ROWS = 10_000
 _SAMPLE_BYTES = 64_000_000
 _MIN_ROWS_PER_CLUSTER = 20
+# Of shorter data it takes one row in so many, so that ten runs on it cost about one on all rows.
+_ROWS_PER_DRAWN = 10
+_MIN_SAMPLE_ROWS = 2_500
 # A k-means run on the subsample ends after this many iterations, or once an iteration leaves more
 # than this fraction of the inertia.
 _MAX_SAMPLE_ITER = 50
@@ -140,79 +145,35 @@ class Starts:
         if self.init == "random":
             chosen = random.choice(len(weight), k, replace=False, p=weight / weight.sum())
             return dense(points[chosen])
-        _, chosen = kmeans_plusplus(
-            _shift_to_origin(points), k, sample_weight=weight, random_state=seed
+        n_trials = 2 + int(math.log(k))  # for each center, as Arthur & Vassilvitskii have tried
+        chosen = np.empty(k, np.int64)
+        _kernels.choose_seeds(
+            Points.of(points),
+            weight=np.ascontiguousarray(weight, np.float64),
+            trials=random.random_sample((k, n_trials)),
+            swaps=random.random_sample(self.swaps_per_center * k),
+            centers=chosen,
         )
-        centers = dense(points[chosen])
-        n_swaps = self.swaps_per_center * k
-        if not n_swaps:
-            return centers
-        return _local_search(points, weight, centers, n_swaps=n_swaps, seed=seed)
+        return dense(points[chosen])
 
 
-def _shift_to_origin(points: Any) -> Any:
-    """Shift the points close to the origin, so that scikit-learn computes accurate distances."""
-    if isinstance(points, np.ndarray):
-        return points - points[0]
-    # Only columns that store a value in every row can be shifted without losing sparsity.
-    is_full = np.bincount(points.indices, minlength=points.shape[1]) == points.shape[0]
-    (first_point,) = dense(points[[0]])
-    shift = np.where(is_full, first_point, 0.0)
-    moved = points.data - shift[points.indices].astype(points.dtype)
-    # Newer versions of scikit-learn refuse 64-bit indices.
-    structure = (points.indices.astype(np.int32), points.indptr.astype(np.int32))
-    return scipy.sparse.csr_array((moved, *structure), points.shape)
+class Points(NamedTuple):
+    """Dense or sparse rows, as the kernel that chooses seeds takes them."""
 
+    rows: Array | CsrRows
 
-def _local_search(
-    rows: BlockMatrix, weight: Array, centers: Array, n_swaps: int, seed: int
-) -> Array:
-    """Improve the centers by local search.
-
-    Each step replaces the least useful center with a distant sample, if that lowers the inertia.
-    """
-    centers = centers.copy()
-    generator = np.random.default_rng(seed)
-    distance2 = compute_squared_distances(rows, centers)
-    labels, to_nearest, to_second = _find_two_nearest(distance2)
-    for _ in range(n_swaps):
-        # Draw a candidate, with a probability proportional to its part of the inertia.
-        cumulative = (weight * to_nearest).cumsum()
-        inertia = cumulative[-1]
-        if not inertia > 0.0:
-            break
-        drawn = cumulative.searchsorted(generator.random() * inertia, "right")
-        (candidate,) = dense(rows[[drawn]])
-        to_candidate = Nearest(rows, candidate[None]).distance2
-
-        # With the candidate added, find the center whose removal would cost the least.
-        with_candidate = np.minimum(to_nearest, to_candidate)
-        without_nearest = np.minimum(to_second, to_candidate)
-        removal_cost = np.bincount(
-            labels, weight * (without_nearest - with_candidate), len(centers)
-        )
-        least_useful = int(removal_cost.argmin())
-        swapped_inertia = (weight * with_candidate).sum() + removal_cost[least_useful]
-        if swapped_inertia < inertia:
-            # Only rows that have the old or the new center among their two nearest are affected.
-            changed = np.flatnonzero(
-                np.minimum(distance2[:, least_useful], to_candidate) <= to_second
-            )
-            centers[least_useful] = candidate
-            distance2[:, least_useful] = to_candidate
-            labels[changed], to_nearest[changed], to_second[changed] = _find_two_nearest(
-                distance2[changed]
-            )
-    return centers
-
-
-def _find_two_nearest(distance2: Array) -> tuple[NDArray[np.intp], Array, Array]:
-    """Return the index of each row's smallest entry, that entry, and the second smallest."""
-    others = distance2.copy()
-    all_rows = np.arange(len(distance2))
-    labels = distance2.argmin(axis=1)
-    others[all_rows, labels] = np.inf
-    return labels, distance2[all_rows, labels], others.min(axis=1)
+    @classmethod
+    def of(cls, points: Any) -> Self:
+        """Pad dense rows. Move sparse ones close to the origin, for accurate distances."""
+        if isinstance(points, np.ndarray):
+            return cls(pad_with_zeros(points))
+        n_points, n_features = points.shape
+        # Only columns that store a value in every row can be shifted without losing sparsity.
+        is_full = np.bincount(points.indices, minlength=n_features) == n_points
+        (first_point,) = dense(points[[0]])
+        moved = points.data - np.where(is_full, first_point, 0.0)[points.indices]
+        structure = points.indices.astype(np.int64), points.indptr.astype(np.int64)
+        return cls(CsrRows(moved, *structure, n_features))
 
 
 # -- initialization from a subsample --------------------------------------------------------------
@@ -271,7 +232,8 @@ class Seeding(Solver[SeedingState]):
         if summary.longest_row:  # It is 0 for dense data.
             # Each stored value of a sparse row counts twice, because it also needs a column index.
             n_row_values = min(2 * summary.longest_row, n_row_values)
-        max_rows = min(_SAMPLE_ROWS, _SAMPLE_BYTES // (8 * n_row_values))
+        n_wanted = max(summary.n_rows // _ROWS_PER_DRAWN, _MIN_SAMPLE_ROWS)
+        max_rows = min(n_wanted, _SAMPLE_ROWS, _SAMPLE_BYTES // (8 * n_row_values))
         self._n_sample = max(max_rows, _MIN_ROWS_PER_CLUSTER * starts.n_clusters)
 
     def start(self) -> SeedingState:

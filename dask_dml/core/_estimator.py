@@ -323,7 +323,7 @@ class Estimator(FitsNearWorkers, Storable):
         self._history = run.history
         self.environment_ = describe_environment()
         for name in _HISTORY_TABLES:  # They are built when they are first needed.
-            vars(self).pop(name, None)
+            self.__dict__.pop(name, None)
 
     @contextmanager
     def _open_pass(self, data: Rows | Source) -> Iterator[Run]:

@@ -61,9 +61,12 @@ class Table(NamedTuple):
 Tables = dict[Any, Table]
 
 
-def tabulate(values: NDArray[Any], weights: NDArray[Any]) -> Table:
-    """Sort the values, and add up the weights of equal ones. ``weights`` has shape (n, c)."""
-    values, weights = _sort(_as_floats(values), weights)
+def tabulate(values: NDArray[Any], weights: NDArray[Any], has_runs: bool = False) -> Table:
+    """Sort the values, and add up the weights of equal ones. ``weights`` has shape (n, c).
+
+    ``has_runs`` says that the values are a few sorted pieces.
+    """
+    values, weights = _sort(_as_floats(values), weights, has_runs)
     is_first = mark_run_starts(values)
     if is_first.all():
         return Table(values, weights)
@@ -75,9 +78,15 @@ def _as_floats(values: NDArray[Any]) -> NDArray[Any]:
     return values if values.dtype == np.float32 else np.asarray(values, np.float64)
 
 
-def _sort(values: NDArray[Any], weights: NDArray[Any]) -> tuple[NDArray[Any], NDArray[Any]]:
-    # A stable sort adds tied rows in the same order on every CPU, and is quick on sorted pieces.
-    order = np.argsort(values, kind="stable")
+def _sort(
+    values: NDArray[Any], weights: NDArray[Any], has_runs: bool
+) -> tuple[NDArray[Any], NDArray[Any]]:
+    are_counts = weights.dtype.kind == "u"
+    if are_counts and (weights == weights[:1]).all():
+        return np.sort(values), weights
+    # A stable sort adds the floats of tied rows in the same order on every CPU. It is quick on
+    # sorted pieces, and otherwise takes four times as long.
+    order = np.argsort(values, stable=has_runs or not are_counts)
     return values[order], weights.take(order, axis=0)
 
 
@@ -191,6 +200,7 @@ def _join_tables(tables: Sequence[Table]) -> Table:
     return tabulate(
         values=np.concatenate([table.values for table in tables]),
         weights=np.concatenate([table.weights for table in tables]),
+        has_runs=True,
     )
 
 

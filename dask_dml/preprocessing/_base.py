@@ -143,6 +143,7 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
     _needs_counts = False
     _needs_quantiles = False
     _needs_target = False
+    _takes_only_numbers = False
     # Whether statistics of numeric columns suffice for `fit`, so that parties can provide them.
     _learns_from_sums = False
     # The fitted attributes that have an entry for each column along their last axis. Only a
@@ -443,6 +444,8 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
 
 class NumberTransformer(LazyTransformer):
     """Base class for transformers that accept only numeric columns."""
+
+    _takes_only_numbers = True
 
     def _check_types(self, source: pd.DataFrame) -> None:
         check_numeric(source)

@@ -32,6 +32,8 @@ from dask_dml.preprocessing._base import LazyTransformer, plain_text
 from dask_dml.preprocessing._category_lookup import CategoryLookup, resolve_float_aliases
 from dask_dml.preprocessing._input import open_in_memory
 
+_MIN_SHORTENED_ROWS = 5_000
+
 
 class BaseEncoder(LazyTransformer):
     """Base class for categorical encoders, which learn the distinct values of each column."""
@@ -63,7 +65,8 @@ class BaseEncoder(LazyTransformer):
         """
         X = as_pandas(X)
         self._check_types(open_in_memory(X).source)  # `_summarizer` checks lazy data earlier.
-        fit_results = super()._fit(plain_text(X), **options)
+        is_counting = any(getattr(self, name, None) for name in ("min_frequency", "max_categories"))
+        fit_results = super()._fit(plain_text(X if is_counting else _drop_repeats(X)), **options)
         if isinstance(X, SurrogateSample) and self._infrequent_enabled:
             counts = [
                 X.totals(j).reindex(categories, fill_value=0).to_numpy()
@@ -171,12 +174,23 @@ class BaseEncoder(LazyTransformer):
         return resolve_float_aliases(converted, np.asarray(categories))
 
 
+def _drop_repeats(X: Any) -> Any:
+    """Shorten a long frame to its columns' distinct values, unless pandas would confuse some."""
+    if type(X) is not pd.DataFrame or len(X) < _MIN_SHORTENED_ROWS or not X.shape[1]:
+        return X
+    if np.dtype(object) in X.dtypes.tolist():  # It takes None for NaN, and 1 for True.
+        return X
+    first_rows, _ = _factorize_columns(X)
+    columns = [X.iloc[rows, j].reset_index(drop=True) for j, rows in enumerate(first_rows)]
+    return pd.concat(columns, axis=1).set_axis(X.columns, axis=1)
+
+
 def _factorize_columns(frame: pd.DataFrame) -> tuple[list[NDArray[np.intp]], NDArray[np.intp]]:
     """Return the rows in which each column's values first occur, and the code of each cell.
 
     The lists of rows are padded to the same length, by repeating their last entry.
     """
-    codes = np.empty(frame.shape, np.intp)
+    codes = np.empty(frame.shape, np.intp, order="F")
     first_rows = []
     for j in range(frame.shape[1]):
         codes[:, j], _ = pd.factorize(frame.iloc[:, j], use_na_sentinel=False)

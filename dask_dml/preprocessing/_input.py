@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 from scipy.sparse import issparse
 from sklearn.base import BaseEstimator
 
+from dask_dml._compat.pandas import column_arrays
 from dask_dml._compat.sklearn import with_default_output
 from dask_dml._engine.query import Block
 from dask_dml._inputs.containers import container_of
@@ -103,7 +104,7 @@ def open_input(step: BaseEstimator, X: object) -> TransformerInput:
         is_wide = rows.dataset is None and rows.names is None and is_too_wide(features, step)
         return WideInput(features) if is_wide else _open_array(features, rows)
     if not is_dask_frame(features):
-        return open_in_memory(features)
+        return open_in_memory(_unpack_numbers(features) if step._takes_only_numbers else features)
     refuse_series(features)
     column_names(features)  # raises on duplicate column names
     return FrameInput(
@@ -112,6 +113,16 @@ def open_input(step: BaseEstimator, X: object) -> TransformerInput:
         lengths=get_lengths(features),
         dataset=rows.origin,
     )
+
+
+def _unpack_numbers(X: object) -> object:
+    """Turn a frame of Arrow's numbers, as from polars, into floats. scikit-learn would box each."""
+    if not isinstance(X, pd.DataFrame) or not X.shape[1]:
+        return X
+    if not all(isinstance(dtype, pd.ArrowDtype) and dtype.kind in "iuf" for dtype in X.dtypes):
+        return X
+    columns = [array.to_numpy(np.float64, na_value=np.nan) for array in column_arrays(X)]
+    return pd.DataFrame(np.array(columns).T, X.index, X.columns, copy=False)
 
 
 def open_in_memory(X: object) -> MemoryInput:

@@ -3,10 +3,15 @@
 import numpy as np
 import pytest
 import scipy.sparse
+from hypothesis import given
+from hypothesis import strategies as st
+from hypothesis.extra.numpy import array_shapes, arrays
 from numpy.testing import assert_allclose, assert_array_equal
 from support.bits import unaligned
 
+from dask_dml import _kernels
 from dask_dml.cluster._lloyd import Nearest
+from dask_dml.cluster._seeding import Points
 
 
 @pytest.mark.parametrize("form", [unaligned, scipy.sparse.csr_array])
@@ -43,3 +48,53 @@ def test_a_malformed_csr_matrix_is_refused(field, value):
 def test_weights_must_match_the_rows(form):
     with pytest.raises(ValueError, match="weight has the shape"):
         Nearest(form(np.eye(3)), np.eye(3), weight=np.ones(2))
+
+
+def choose_seeds(X, weight, trials, swaps):
+    centers = np.empty(len(trials), np.int64)
+    _kernels.choose_seeds(Points.of(X), weight, trials, swaps, centers)
+    return centers.tolist()
+
+
+def choose_seeds_without_bounds(X, weight, trials, swaps):
+    distance2 = np.square(X[:, None] - X).sum(axis=2)
+
+    def weigh(centers):
+        return weight * distance2[:, centers].min(axis=1) if centers else weight
+
+    def draw(centers, uniform):
+        cumulative = weigh(centers).cumsum()
+        return cumulative.searchsorted(uniform * cumulative[-1], "right").tolist()
+
+    def take_best(options):
+        return min(options, key=lambda centers: weigh(centers).sum())
+
+    centers = draw([], trials[0, :1])
+    for uniform in trials[1:]:
+        centers = take_best([[*centers, drawn] for drawn in draw(centers, uniform)])
+    for uniform in swaps:
+        drawn = draw(centers, uniform)
+        swapped = [[*centers[:j], drawn, *centers[j + 1 :]] for j in range(len(centers))]
+        centers = take_best([centers, *swapped])
+    return centers
+
+
+@pytest.mark.parametrize("form", [np.asarray, scipy.sparse.csr_array])
+@pytest.mark.parametrize("seed", range(3))
+def test_skipped_distances_change_no_seed(form, seed):
+    rng = np.random.default_rng(seed)
+    means = 8 * rng.normal(size=(9, 5))
+    X = (means[rng.integers(9, size=200)] + rng.normal(size=(200, 5))) * (means[0] > -5)
+    drawn = rng.random(200), rng.random((7, 3)), rng.random(30)
+    assert choose_seeds(form(X), *drawn) == choose_seeds_without_bounds(X, *drawn)
+
+
+@given(arrays(float, array_shapes(min_dims=2, max_dims=2)), st.floats(), st.floats())
+def test_seeds_are_points_whatever_the_numbers_are(X, weight, uniform):
+    centers = choose_seeds(X, np.full(len(X), weight), np.full((3, 2), uniform), np.full(4, 0.5))
+    assert set(centers) <= set(range(len(X)))
+
+
+def test_seeds_need_a_point():
+    with pytest.raises(ValueError, match="a point"):
+        choose_seeds(np.empty((0, 2)), np.empty(0), np.zeros((2, 1)), np.empty(0))

@@ -1,4 +1,7 @@
-"""The kernels for strings and target sums give the right result or an error, on any input."""
+"""The kernels that summarize tables give the right result or an error, on any input."""
+
+import re
+from itertools import pairwise
 
 import numpy as np
 import pyarrow as pa
@@ -6,10 +9,12 @@ import pytest
 import scipy.sparse
 from hypothesis import given
 from hypothesis import strategies as st
-from numpy.testing import assert_array_equal
+from hypothesis.extra.numpy import arrays
+from numpy.testing import assert_allclose, assert_array_equal
 from support.bits import unaligned
 
 from dask_dml import _kernels
+from dask_dml._numerics.matrix.statistics import value_statistics
 from dask_dml._partitions.values.parse_text import may_parse
 from dask_dml._partitions.values.texts import StringBuffers, encode_text, get_buffers, take_texts
 from dask_dml._tables.encoding.target_sums import Lines
@@ -56,6 +61,37 @@ def test_a_string_may_parse_whatever_its_neighbors_are(values):
     assert may_parse(as_text(values)).tolist() == alone
 
 
+@given(st.lists(ANY_BYTES | st.text("019.,-$", max_size=14).map(str.encode)), st.integers(0, 3))
+def test_patterns_keep_all_but_digits_and_long_strings(values, n_skipped):
+    def find_pattern(value):
+        leading = re.match(rb"\D{0,5}0(?=[\d.,])", value)
+        kept = leading[0] if leading else b""
+        return "…".encode() if len(value) > 12 else kept + re.sub(rb"\d", b"9", value[len(kept) :])
+
+    buffers = get_buffers(as_text(values)[n_skipped:])
+    values = values[n_skipped:]
+    room = StringBuffers.allocate(len(values), len(buffers.data))
+    _kernels.write_patterns(buffers, 12, room)
+    patterns = [bytes(room.data[start:stop]) for start, stop in pairwise(room.offsets)]
+    assert patterns == list(map(find_pattern, values))
+
+
+NUMBERS = st.floats(-1e6, 1e6) | st.sampled_from([np.nan, np.inf, -np.inf])
+
+
+@given(arrays(float, st.integers(0, 40), elements=NUMBERS))
+def test_statistics_skip_what_is_not_finite(values):
+    found = value_statistics(unaligned(values))
+    finite = values[np.isfinite(values)]
+    assert (found.missing, found.infinite) == (np.isnan(values).sum(), np.isinf(values).sum())
+    assert (found.minimum, found.maximum) == (
+        finite.min(initial=np.inf),
+        finite.max(initial=-np.inf),
+    )
+    if len(finite):
+        assert_allclose([found.mean, found.variance], [finite.mean(), finite.var()], atol=1e-9)
+
+
 def test_unaligned_offsets_give_the_same_keys():
     buffers = get_buffers(as_text([b"a", b"", b"longer than a word"]))
     keys = np.empty((2, 3), np.uint64)
@@ -74,6 +110,8 @@ def test_forged_offsets_are_refused(offsets):
         _kernels.factorize_texts(forged, np.empty(0, bool), np.empty(2, np.int32), room)
     with pytest.raises(ValueError, match="offsets"):
         _kernels.take_texts(forged, np.arange(2), room)
+    with pytest.raises(ValueError, match="offsets"):
+        _kernels.write_patterns(forged, 40, room)
 
 
 def test_strings_that_are_not_there_or_have_no_room_are_refused():

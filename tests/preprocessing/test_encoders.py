@@ -167,3 +167,14 @@ def test_numbers_beside_categories_are_encoded_with_a_warning(is_lazy):
         encoder = OrdinalEncoder().fit(dd.from_pandas(table, npartitions=2) if is_lazy else table)
     assert len(caught) == 1
     assert encoder.transform(table)["price"].tolist() == [0, 1]
+
+
+@pytest.mark.parametrize("options", [{}, {"min_frequency": 5}, {"max_categories": 3}])
+@pytest.mark.filterwarnings("ignore:OrdinalEncoder encodes all columns")
+def test_a_long_frame_is_encoded_as_by_scikit_learn(options):
+    codes = np.random.default_rng(0).geometric(0.5, size=6_000)
+    frame = pd.DataFrame({"int": codes, "float": np.where(codes == 2, np.nan, codes / 2)})
+    frame = frame.assign(text=frame["float"].astype("str"), category=pd.Categorical(codes % 3))
+    found = OrdinalEncoder(**options).fit(frame).transform(frame)
+    expected = sklearn.preprocessing.OrdinalEncoder(**options).fit_transform(frame)
+    np.testing.assert_array_equal(found, expected)

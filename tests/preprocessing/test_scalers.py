@@ -7,6 +7,7 @@ import dask.dataframe as dd
 import h5py
 import numpy as np
 import pandas as pd
+import polars as pl
 import pyarrow as pa
 import pytest
 import sklearn.impute
@@ -233,3 +234,11 @@ def test_scaled_chunks_are_row_major_so_that_no_round_of_a_fit_converts_them():
     X = da.random.default_rng(0).normal(size=(20, 3), chunks=(10, 3))
     scaled = preprocessing.StandardScaler().fit_transform(X)
     assert scaled.to_delayed()[0, 0].compute().flags.c_contiguous
+
+
+def test_a_polars_frame_with_nulls_is_scaled_as_its_numbers_are():
+    frame = pl.DataFrame({"a": [1, None, 3, 8], "b": [0.5, 2.0, None, np.nan]})
+    scaler = StandardScaler().fit(frame)
+    expected = sklearn.preprocessing.StandardScaler().fit_transform(frame.to_numpy())
+    assert list(scaler.feature_names_in_) == ["a", "b"]
+    np.testing.assert_allclose(np.asarray(scaler.transform(frame)), expected)

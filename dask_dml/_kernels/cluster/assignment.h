@@ -3,6 +3,7 @@
 
 #include "core/binding.h"
 #include "core/checks.h"
+#include "core/simd.h"
 
 namespace dml {
 
@@ -22,5 +23,15 @@ struct AssignmentArrays {
         require_shape("out.distance2", distance2, {n_rows});
     }
 };
+
+// Return the squared distance between two zero-padded rows.
+ALWAYS_INLINE double compute_distance2(View<const double> row, View<const double> center) {
+    Vector sum_squares = splat(0.0);
+    for (Index j = 0; j < row.size(); j += LANES) {
+        const Vector difference = load(row, j) - load(center, j);
+        sum_squares += difference * difference;
+    }
+    return total(sum_squares);
+}
 
 }  // namespace dml

@@ -16,23 +16,36 @@ namespace {
 constexpr double MIN_SQUARE = 1e-30;
 constexpr double MAX_SQUARE = 1e30;
 
-// The centers, with the origin subtracted, and padded to whole panels.
+// The centers, with the origin subtracted, in the layouts of both precisions.
 struct PreparedCenters {
-    View<const double, 2> exact;  // padded with zeros to whole vectors
-    View<const double> squares;
-    double largest_square;
-    View<const float, 3> panels;  // See `TileScores` for these two.
-    View<const float> half_squares;
-    FIELDS(exact, squares, largest_square, panels, half_squares)
+    static constexpr Index PANEL_CENTERS = TileScores::PANEL_CENTERS;
 
-    ALWAYS_INLINE void check_shapes(Index n_clusters, Index n_features) const {
-        constexpr Index panel_centers = TileScores::PANEL_CENTERS;
-        const Index n_panels = (n_clusters + panel_centers - 1) / panel_centers;
-        const Index n_centers = n_panels * panel_centers;
-        require_shape("centers.exact", exact, {n_centers, pad_length(n_features)});
-        require_shape("centers.squares", squares, {n_centers});
-        require_shape("centers.panels", panels, {n_panels, n_features, panel_centers});
-        require_shape("centers.half_squares", half_squares, {n_centers});
+    Buffer<double, 2> exact;  // padded with zeros to whole vectors
+    Buffer<double> squares;
+    double largest_square = 0.0;
+    Buffer<float, 3> panels;  // See `TileScores` for these two.
+    Buffer<float> half_squares;
+
+    PreparedCenters(View<const double, 2> centers, View<const double> origin)
+        : exact(zeros<double>(centers.shape(0), origin.size())),
+          squares(zeros<double>(centers.shape(0))),
+          panels(zeros<float>(
+              (centers.shape(0) + PANEL_CENTERS - 1) / PANEL_CENTERS,
+              centers.shape(1),
+              PANEL_CENTERS
+          )),
+          half_squares(empty<float>(panels.shape(0) * PANEL_CENTERS)) {
+        half_squares.fill(std::numeric_limits<float>::infinity());
+        for (Index c = 0; c < centers.shape(0); c++) {
+            for (Index j = 0; j < centers.shape(1); j++) {
+                const double value = centers(c, j) - origin[j];
+                exact(c, j) = value;
+                squares[c] += value * value;
+                panels(c / PANEL_CENTERS, j, c % PANEL_CENTERS) = -value;
+            }
+            half_squares[c] = 0.5 * squares[c];
+            largest_square = std::max(largest_square, squares[c]);
+        }
     }
 };
 
@@ -66,16 +79,6 @@ void copy_rows(
     }
 }
 
-// Return the squared distance between two zero-padded rows.
-ALWAYS_INLINE double compute_distance2(View<const double> row, View<const double> center) {
-    Vector sum_squares = splat(0.0);
-    for (Index j = 0; j < row.size(); j += LANES) {
-        const Vector difference = load(row, j) - load(center, j);
-        sum_squares += difference * difference;
-    }
-    return total(sum_squares);
-}
-
 // Compare all centers in float64. Among ties, the first one wins.
 Neighbor find_exactly(View<const double> row, View<const double, 2> centers) {
     Neighbor nearest{0, compute_distance2(row, centers[0])};
@@ -99,7 +102,8 @@ ALWAYS_INLINE bool has_clear_lead(
     // any center c that could be nearer than the best one, b. By the triangle inequality,
     // |c| <= 2 |x| + |b|, and so |c|**2 <= 8 |x|**2 + 2 |b|**2.
     const double row_square = scores.row_square(r);
-    const double best_square = centers.squares[scores.best(r)];
+    const double best_square =
+        centers.squares[checked_index("labels", scores.best(r), centers.squares.size())];
     const double rival_square =
         std::min(centers.largest_square, 8.0 * row_square + 2.0 * best_square);
     const double error_scale = row_square + rival_square;
@@ -115,17 +119,18 @@ void assign_dense(
     View<const Float, 2> X,
     View<const double> weight,
     View<const double> origin,
-    PreparedCenters centers,
+    View<const double, 2> given_centers,
     AssignmentArrays out
 ) {
     const Index n_rows = X.shape(0);
     const Index n_padded = pad_length(X.shape(1));
     const Index k = out.n_clusters();
     out.check_shapes(n_rows, n_padded);
-    centers.check_shapes(k, X.shape(1));
+    require_shape("centers", given_centers, {k, X.shape(1)});
     require_length_or_empty("weight", weight, n_rows);
     require_shape("origin", origin, {n_padded});
 
+    const PreparedCenters centers(given_centers, origin);
     const auto rows = zeros<double>(TileScores::N_ROWS, n_padded);
     TileScores scores(X.shape(1));
     for (Index start = 0; start < n_rows; start += TileScores::N_ROWS) {
@@ -139,10 +144,10 @@ void assign_dense(
             const View<const double> row = rows[r];
             Neighbor nearest;
             if (k == 1 || has_clear_lead(scores, r, centers)) {
-                nearest.center = checked_index("labels", scores.best(r), k);
+                nearest.center = scores.best(r);
                 nearest.distance2 = compute_distance2(row, centers.exact[nearest.center]);
             } else {
-                nearest = find_exactly(row, centers.exact.slice(0, k));
+                nearest = find_exactly(row, centers.exact);
             }
 
             const double w = weight.empty() ? 1.0 : weight[i];
@@ -161,7 +166,6 @@ void assign_dense(
 
 void bind_dense_assignment(Module& module) {
     module.add_constant("NEAREST_TILE_ROWS", TileScores::N_ROWS);
-    module.add_constant("PANEL_CENTERS", TileScores::PANEL_CENTERS);
     module.add_kernel<assign_dense<double>, assign_dense<float>>(
         "assign_dense", "X, weight, origin, centers, out"
     );

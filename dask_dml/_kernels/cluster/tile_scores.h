@@ -5,6 +5,7 @@
 // does not change any result.
 #pragma once
 
+#include <algorithm>
 #include <limits>
 
 #include "core/buffer.h"
@@ -18,11 +19,12 @@ class TileScores {
     // With two registers of rows, this many centers keep a CPU's multipliers busy.
     static constexpr Index PANEL_CENTERS = 4;
 
-    explicit TileScores(Index n_features) : columns_(empty<Floats>(n_features, N_REGISTERS)) {}
+    explicit TileScores(Index n_features)
+        : columns_(empty<Floats>(pad_length(n_features), N_REGISTERS)) {}
 
     // Find the two lowest scores of each row.
     //
-    // - `rows` has the shape (32, at least p).
+    // - `rows` has the shape (32, p), padded with zeros to whole vectors.
     // - `panels` holds the negated centers in groups of four, each transposed: (groups, p, 4).
     // - `half_squares` is `|c|**2 / 2`, which is infinite for the centers that pad the last group.
     void compute(
@@ -67,21 +69,43 @@ class TileScores {
         }
     };
 
+    // Four items of a row, or of a column.
+    using Quad = float __attribute__((vector_size(4 * sizeof(float))));
+
     // Fill `columns_` and `row_squares_`.
     void transpose(View<const double, 2> rows) {
-        const View<Floats, 2> columns = columns_;
-        for (Index r = 0; r < N_REGISTERS; r++) {
-            Floats squares = {};
-            for (Index j = 0; j < columns.shape(0); j++) {
-                Floats values = {};
-                for (Index lane = 0; lane < WIDTH; lane++) {
-                    values[lane] = static_cast<float>(rows(r * WIDTH + lane, j));
-                }
-                columns(j, r) = values;
-                squares += values * values;
+        const View<Quad> quads = columns_.reinterpret<Quad>();
+        constexpr Index n_quads = N_ROWS / 4;  // of a column
+        for (Index i = 0; i < N_ROWS; i += 4) {
+            for (Index j = 0; j < columns_.shape(0); j += 4) {
+                const auto read = [&](Index row) {
+                    const View<const double> x = rows[row].slice(j, j + 4);
+                    return Quad{float(x[0]), float(x[1]), float(x[2]), float(x[3])};
+                };
+                const Quad a = read(i);
+                const Quad b = read(i + 1);
+                const Quad c = read(i + 2);
+                const Quad d = read(i + 3);
+                // Compilers turn these into eight shuffles.
+                const Quad low_ab = {a[0], b[0], a[1], b[1]};
+                const Quad low_cd = {c[0], d[0], c[1], d[1]};
+                const Quad high_ab = {a[2], b[2], a[3], b[3]};
+                const Quad high_cd = {c[2], d[2], c[3], d[3]};
+                const Index at = j * n_quads + i / 4;
+                quads[at] = Quad{low_ab[0], low_ab[1], low_cd[0], low_cd[1]};
+                quads[at + n_quads] = Quad{low_ab[2], low_ab[3], low_cd[2], low_cd[3]};
+                quads[at + 2 * n_quads] = Quad{high_ab[0], high_ab[1], high_cd[0], high_cd[1]};
+                quads[at + 3 * n_quads] = Quad{high_ab[2], high_ab[3], high_cd[2], high_cd[3]};
             }
-            row_squares_[r] = squares;
         }
+        const View<Floats, 2> columns = columns_;
+        Floats squares[N_REGISTERS] = {};
+        for (Index j = 0; j < columns.shape(0); j++) {
+            for (Index r = 0; r < N_REGISTERS; r++) {
+                squares[r] += columns(j, r) * columns(j, r);
+            }
+        }
+        std::copy_n(squares, N_REGISTERS, row_squares_);
     }
 
     // Fill `rankings_` for the registers from `first` on.
@@ -97,7 +121,7 @@ class TileScores {
                     scores[c][r] = half_squares[first_center + c] - Floats{};
                 }
             }
-            for (Index j = 0; j < columns.shape(0); j++) {
+            for (Index j = 0; j < panels.shape(1); j++) {
                 for (Index c = 0; c < PANEL_CENTERS; c++) {
                     for (Index r = 0; r < REGISTERS_AT_ONCE; r++) {
                         scores[c][r] += negated[j * PANEL_CENTERS + c] * columns(j, first + r);

@@ -1,4 +1,4 @@
-// Rules out the strings that cannot be a number or a time; see `may_parse` in parse_text.py.
+// The first steps in finding the formats of numbers and times; see parse_text.py.
 #include "core/bisect.h"
 #include "tables/texts.h"
 
@@ -112,10 +112,51 @@ void mark_parsable(Texts texts, const Vocabulary& known, View<bool> may_parse) {
     }
 }
 
+ALWAYS_INLINE bool is_digit(uint8_t byte) {
+    return static_cast<uint8_t>(byte - '0') <= 9;
+}
+
+// Write a leading zero back if a digit, a point or a comma follows, as in "01067" and "0.5".
+ALWAYS_INLINE void keep_leading_zero(Text text, View<uint8_t> pattern) {
+    constexpr Index max_bytes_before = 5;  // for a sign and a unit
+    for (Index k = 0; k <= max_bytes_before && k + 1 < text.size; k++) {
+        if (is_digit(text.room[k])) {
+            const uint8_t next = text.room[k + 1];
+            const bool is_leading = is_digit(next) || next == '.' || next == ',';
+            pattern[k] = text.room[k] == '0' && is_leading ? '0' : '9';
+            return;
+        }
+    }
+}
+
+// Replace all other digits with 9, and each string of more than `max_bytes` with an ellipsis.
+void write_patterns(Texts texts, Index max_bytes, NewTexts patterns) {
+    constexpr uint8_t ellipsis_bytes[] = {0xE2, 0x80, 0xA6};
+    const Text ellipsis{{ellipsis_bytes, {3}}, 3};
+    require(texts.size() >= 0, "there must be an offset");
+    require_shape("patterns.offsets", patterns.offsets, {texts.size() + 1});
+    patterns.offsets[0] = 0;
+    for (Index i = 0; i < texts.size(); i++) {
+        const Text text = texts[i].size > max_bytes ? ellipsis : texts[i];
+        patterns.put(i, text);
+    }
+    for (uint8_t& byte : patterns.data.slice(0, patterns.offsets[texts.size()])) {
+        byte = is_digit(byte) ? '9' : byte;
+    }
+    for (Index i = 0; i < texts.size(); i++) {
+        if (texts[i].size <= max_bytes) {
+            keep_leading_zero(
+                texts[i], patterns.data.slice(patterns.offsets[i], patterns.offsets[i + 1])
+            );
+        }
+    }
+}
+
 }  // namespace
 
 void bind_formats(Module& module) {
     module.add_kernel<mark_parsable>("mark_parsable", "texts, known, may_parse");
+    module.add_kernel<write_patterns>("write_patterns", "texts, max_bytes, patterns");
 }
 
 }  // namespace dml

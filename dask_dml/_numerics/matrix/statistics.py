@@ -20,6 +20,7 @@ import numpy as np
 import scipy.sparse
 from numpy.typing import NDArray
 
+from dask_dml import _kernels
 from dask_dml._numerics.matrix.categorical import NO_CATEGORY, CategoricalBlock
 from dask_dml._numerics.matrix.operations import (
     BlockMatrix,
@@ -296,63 +297,24 @@ def column_statistics(X: Any) -> ColumnStatistics:
     total = ColumnStatistics()
     tile_rows = max(_TILE_VALUES // max(X.shape[1], 1), _TILE_ROWS)
     for start in range(0, max(len(X), 1), tile_rows):
-        # We transpose because NumPy sums faster and more accurately along contiguous memory.
-        total += value_statistics(np.ascontiguousarray(X[start : start + tile_rows].T, np.float64))
+        total += value_statistics(X[start : start + tile_rows].T)
     return total
 
 
 def value_statistics(values: Array) -> ColumnStatistics:
     """Compute the statistics of one column of shape (n,), or of columns of shape (p, n).
 
-    NaN and infinity are counted, and otherwise skipped: they are replaced with NaN for the minimum
-    and maximum, and with 0 for the sums. A single column gives Python numbers.
+    NaN and infinity are counted, and otherwise skipped. A single column gives Python numbers.
     """
-    is_finite = np.isfinite(values)
-    n_finite = is_finite.sum(axis=-1)
-    n_missing = np.zeros_like(n_finite)
-    nan_filled = values
-    non_finite = np.flatnonzero(~is_finite)
-    if len(non_finite):
-        n_missing = np.isnan(values).sum(axis=-1)
-        nan_filled = _fill(values.copy(), non_finite, np.nan)
-    minimum = np.fmin.reduce(nan_filled, axis=-1, initial=np.inf)
-    maximum = np.fmax.reduce(nan_filled, axis=-1, initial=-np.inf)
-    # `_fill` works in place. If there is anything to fill, `nan_filled` is our own copy.
-    zero_filled = _fill(nan_filled, non_finite, 0.0)
-
-    # The squares may overflow or underflow. `ColumnStatistics.deviation` handles both cases.
-    with np.errstate(over="ignore", under="ignore", invalid="ignore"):
-        mean = _average(zero_filled, n_finite)
-        # A constant column gets its exact value as the mean, so that its variance is exactly 0.
-        mean = np.where(minimum == maximum, minimum, mean)
-        deviations = _fill(zero_filled - mean[..., None], non_finite, 0.0)
-        scatter = np.square(deviations, out=deviations).sum(axis=-1)
+    columns = np.ascontiguousarray(np.atleast_2d(values), np.float64)
+    found = np.empty((6, len(columns)))
+    _kernels.describe_values(columns, found)
+    n_finite, mean, scatter, minimum, maximum, n_missing = found
+    n_finite = n_finite.astype(np.int64)
+    n_missing = n_missing.astype(np.int64)
     n_infinite = values.shape[-1] - n_finite - n_missing
-    statistics = [n_finite, mean, scatter, minimum, maximum, n_missing, n_infinite]
-    if values.ndim == 1:
-        statistics = [statistic.item() for statistic in statistics]
-    return ColumnStatistics(*statistics)
-
-
-def _average(zero_filled: Array, n_values: Any) -> Any:
-    """Divide the sums along the last axis by ``n_values``, even if those sums overflow."""
-    divisor = np.maximum(n_values, 1)
-    mean = zero_filled.sum(axis=-1) / divisor
-    is_valid = np.isfinite(mean)
-    if is_valid.all():
-        return mean
-    divided_first = (zero_filled / divisor[..., None]).sum(axis=-1)
-    return np.where(is_valid, mean, divided_first)
-
-
-def _fill(values: Array, gaps: NDArray[np.intp], value: float) -> Array:
-    """Write ``value`` to the flat positions ``gaps``, in place, and return the same array.
-
-    Filling and then reducing is several times faster than a masked reduction.
-    """
-    if len(gaps):
-        values.put(gaps, value)
-    return values
+    statistics = ColumnStatistics(n_finite, mean, scatter, minimum, maximum, n_missing, n_infinite)
+    return statistics.split()[0] if values.ndim == 1 else statistics
 
 
 def _categorical_statistics(X: CategoricalBlock) -> ColumnStatistics:
@@ -427,10 +389,12 @@ class Quantiles(NamedTuple):
 def compute_quantiles(X: Any, probabilities: Array) -> Quantiles:
     """Compute quantiles of the columns of a dense, CSR or categorical block.
 
-    Only the nonzero values are sorted. A row with a missing category is ignored in the one-hot
-    columns of that feature. NaN is ignored too, and quantiles are not interpolated.
+    A row with a missing category is ignored in the one-hot columns of that feature. NaN is ignored
+    too, and quantiles are not interpolated.
     """
     n_rows, n_columns = X.shape
+    if isinstance(X, np.ndarray) and n_rows:
+        return _dense_quantiles(X, probabilities)
     n_counted_rows = np.full(n_columns, n_rows)
     if isinstance(X, CategoricalBlock):
         n_missing = (X.codes == NO_CATEGORY).sum(axis=0)
@@ -438,6 +402,21 @@ def compute_quantiles(X: Any, probabilities: Array) -> Quantiles:
         n_counted_rows[first_one_hot:] -= np.repeat(n_missing, X.sizes)
         X = X.to_csr()
     return _sparse_quantiles(scipy.sparse.csr_array(X), n_counted_rows, probabilities)
+
+
+def _compute_ranks(probabilities: Array, n_values: Counts) -> Counts:
+    """Return how many values of each column come before each quantile."""
+    # We round before taking the ceiling, so that 0.07 * 100 = 7.000000000000001 gives 7, not 8.
+    ranks = np.ceil(np.round(probabilities[:, None] * n_values, 6)).astype(np.int64) - 1
+    return np.maximum(ranks, 0)
+
+
+def _dense_quantiles(X: NDArray[Any], probabilities: Array) -> Quantiles:
+    columns = np.array(X.T, np.result_type(X.dtype, np.float32), order="C")
+    columns.sort()  # NaN comes last.
+    n_values = len(X) - np.count_nonzero(np.isnan(columns), axis=1)
+    quantiles = np.take_along_axis(columns.T, _compute_ranks(probabilities, n_values), axis=0)
+    return Quantiles(n_values, quantiles.astype(np.float64) + 0.0)  # This turns -0.0 into 0.0.
 
 
 def _sparse_quantiles(rows: Csr, n_counted_rows: Counts, probabilities: Array) -> Quantiles:
@@ -460,10 +439,7 @@ def _sparse_quantiles(rows: Csr, n_counted_rows: Counts, probabilities: Array) -
     n_negative = np.bincount(columns[values < 0.0], minlength=n_columns)
     n_values = n_stored_numbers + n_zeros
 
-    # We round before taking the ceiling, so that 0.07 * 100 = 7.000000000000001 gives 7, not 8.
-    rank = np.ceil(np.round(probabilities[:, None] * n_values, 6)).astype(np.int64) - 1
-    rank = np.maximum(rank, 0)
-
+    rank = _compute_ranks(probabilities, n_values)
     is_zero = (rank >= n_negative) & (rank < n_negative + n_zeros)
     position = column_starts + np.where(rank < n_negative, rank, rank - n_zeros)
     # One appended zero stands for all implicit zeros.

@@ -356,6 +356,8 @@ def refuse_missing(values: Any, argument: str, block_info: Any = None) -> Any:
     if isinstance(values, da.Array):
         check: Any = refuse_missing
         return values.map_blocks(check, argument, dtype=values.dtype, meta=values._meta)
+    if type(values) is np.ndarray and values.dtype.kind in "biuSU":
+        return values
     is_float = values.dtype.kind == "f"
     is_missing = np.isnan(values) if is_float else values == None  # noqa: E711 - elementwise
     bad_rows = np.unique(np.nonzero(np.atleast_1d(is_missing))[0])

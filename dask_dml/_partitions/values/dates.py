@@ -62,9 +62,9 @@ def as_days(times: Times) -> Days:
 def time_parts(times: Times) -> dict[str, NDArray[np.int64]]:
     """Return the year, month (1-12), weekday (0 is Monday), hour and day of the month (1-31)."""
     days = times.astype("M8[D]")
-    months = times.astype("M8[M]")
+    months = days.astype("M8[M]")
     return {
-        "year": times.astype("M8[Y]").astype(np.int64) + 1970,
+        "year": months.astype(np.int64) // 12 + 1970,
         "month": months.astype(np.int64) % 12 + 1,
         "weekday": (days.astype(np.int64) + 3) % 7,  # day 0 was a Thursday
         "hour": (times - days).astype("m8[h]").astype(np.int64),

@@ -25,7 +25,14 @@ from dask_dml import _kernels
 from dask_dml._partitions.values import dates
 from dask_dml._partitions.values.category_keys import Keys, hash_name
 from dask_dml._partitions.values.dates import POSIX_FIRST_YEAR, Times
-from dask_dml._partitions.values.texts import as_large_strings, encode_text, get_buffers
+from dask_dml._partitions.values.texts import (
+    StringBuffers,
+    as_large_strings,
+    encode_buffers,
+    encode_text,
+    get_buffers,
+    mark_nulls,
+)
 from dask_dml._utils.arrays import locate_largest, mark_run_starts
 from dask_dml._utils.objects import without_keys
 
@@ -47,18 +54,9 @@ UNITS = frozenset("€$£¥₹%") | {"", "EUR", "USD", "GBP", "CHF", "JPY", "INR
 # `TextSummary` counts at most this many distinct patterns (such as "9,999.99") per column. Without
 # the limit, free text could have one pattern per row.
 _MAX_PATTERNS = 1_000
-# Text longer than `MAX_TEXT_BYTES` is never parsed as a number or a datetime. It is replaced by the
-# placeholder `_LONG` before its pattern is computed.
+# Text longer than `MAX_TEXT_BYTES` is never parsed as a number or a datetime. Its pattern is "…".
 MAX_TEXT_BYTES = 40
-_LONG = "\N{HORIZONTAL ELLIPSIS}"
-# Lookup table that maps the byte of every digit to "9", and leaves all other bytes unchanged.
-_PATTERN_OF = bytes.maketrans(b"012345678", b"999999999")
 _MINUS = "\N{MINUS SIGN}"
-# For each byte, whether a leading zero in front of it is kept in the value's pattern. This is true
-# for a digit (already replaced by 9), a point and a comma, as in "01067" and "0.5".
-_AFTER_ZERO = np.isin(np.arange(256), list(b"9.,"))
-# A number's first digit may be preceded by at most this many bytes, for a sign and a unit.
-_BYTES_BEFORE_DIGITS = 5
 # The regex that matches a number, for each decimal separator. Thousands separators are allowed. A
 # leading zero marks an identifier rather than a number, except in two-digit values such as hours.
 # So does a long run of digits around a bare "e", as in the hexadecimal "12e45678".
@@ -273,7 +271,7 @@ def summarize_text(text: pa.Array, rows: NDArray[np.int64] | None = None) -> Tex
     ``text`` may hold only the distinct values of a column. In that case, ``rows`` gives the number
     of rows in which each value occurs.
     """
-    codes, patterns = encode_text(_replace_digits(text))
+    codes, patterns = _encode_digits(text)
     if rows is not None:
         codes = np.where(rows > 0, codes, -1)  # ignore unused categories
     summary = _count_patterns(text, codes, patterns, rows)
@@ -663,60 +661,17 @@ def _encode_patterns(text: pa.Array) -> tuple[NDArray[np.int32], list[str]]:
 
     Returns a code for each row (-1 for null), and the list of distinct patterns that it indexes.
     """
-    return _factorize(_replace_digits(text))
+    codes, patterns = _encode_digits(text)
+    return codes, patterns.to_pylist()
 
 
-def _replace_digits(text: pa.Array) -> pa.Array:
-    """Return the digit pattern of each string, such as "9,999.99" for "1,234.50".
-
-    A pattern is as long as its string, so we translate the bytes and reuse Arrow's other buffers.
-    """
-    import pyarrow as pa
-    from pyarrow import compute
-
+def _encode_digits(text: pa.Array) -> tuple[NDArray[np.int32], pa.Array]:
+    """Like `encode_text` for the strings' digit patterns, such as "9,999.99" for "1,234.50"."""
     text = as_large_strings(text)
-    is_long = compute.greater(compute.binary_length(text), MAX_TEXT_BYTES)
-    if compute.any(is_long).as_py():
-        text = compute.if_else(is_long, _LONG, text)
-    null_bitmap, offset_buffer, data_buffer = text.buffers()
-    bounds = np.frombuffer(offset_buffer, np.int64)[text.offset : text.offset + len(text) + 1]
-    characters = np.frombuffer(data_buffer or b"", np.uint8)
-    patterns = np.frombuffer(bytearray(characters).translate(_PATTERN_OF), np.uint8)
-    if len(characters):
-        _keep_leading_zeros(patterns, characters, bounds)
-    return pa.LargeStringArray.from_buffers(
-        len(text),
-        offset_buffer,
-        pa.py_buffer(patterns),
-        null_bitmap=null_bitmap,
-        null_count=text.null_count,
-        offset=text.offset,
-    )
-
-
-def _keep_leading_zeros(
-    patterns: NDArray[np.uint8], characters: NDArray[np.uint8], bounds: NDArray[np.int64]
-) -> None:
-    """Write leading zeros back into ``patterns``, in which every digit has been replaced by 9.
-
-    For example, the pattern of "01067" changes from "99999" to "09999". ``characters`` holds the
-    original bytes of all strings, and string i runs from ``bounds[i]`` to ``bounds[i + 1]``.
-    """
-    # A cursor in each string moves past any sign and unit, and is dropped at the first digit.
-    cursors = bounds[:-1]
-    ends = bounds[1:]
-    for _ in range(_BYTES_BEFORE_DIGITS + 1):
-        # A cursor may lie beyond the last byte, but then it has no next one.
-        current = characters.take(cursors, mode="clip")
-        has_next = cursors + 1 < ends
-        zeros = cursors[has_next & (current == ord("0"))]
-        # The zero is kept before a digit, point or comma, as in "01" and "0.5".
-        is_leading = _AFTER_ZERO[patterns[zeros + 1]]
-        patterns[zeros[is_leading]] = ord("0")
-
-        is_before_digits = has_next & ((current < ord("0")) | (current > ord("9")))
-        cursors = cursors[is_before_digits] + 1
-        ends = ends[is_before_digits]
+    buffers = get_buffers(text)
+    patterns = StringBuffers.allocate(len(text), len(buffers.data))
+    _kernels.write_patterns(buffers, MAX_TEXT_BYTES, patterns)
+    return encode_buffers(patterns, mark_nulls(text))
 
 
 def _decimal_of(pattern: str, form: NumberFormat, is_strict: bool = False) -> str:

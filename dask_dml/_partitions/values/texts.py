@@ -57,10 +57,20 @@ def get_buffers(names: pa.LargeStringArray) -> StringBuffers:
 def encode_text(text: pa.Array | pa.ChunkedArray) -> tuple[NDArray[np.int32], pa.LargeStringArray]:
     """Return each string's index among the distinct strings (-1 if null), and those strings."""
     text = as_large_strings(text)
-    buffers = get_buffers(text)
-    is_null = np.asarray(text.is_null()) if text.null_count else np.empty(0, np.bool_)
-    codes = np.empty(len(text), np.int32)
-    room = StringBuffers.allocate(len(text), len(buffers.data))
+    return encode_buffers(get_buffers(text), mark_nulls(text))
+
+
+def mark_nulls(text: pa.Array) -> NDArray[np.bool_]:
+    """Return which strings are null, or an empty array if none is."""
+    return np.asarray(text.is_null()) if text.null_count else np.empty(0, np.bool_)
+
+
+def encode_buffers(
+    buffers: StringBuffers, is_null: NDArray[np.bool_]
+) -> tuple[NDArray[np.int32], pa.LargeStringArray]:
+    """Like `encode_text`, given the results of `get_buffers` and `mark_nulls`."""
+    codes = np.empty(len(buffers.offsets) - 1, np.int32)
+    room = StringBuffers.allocate(len(codes), len(buffers.data))
     n_distinct = _kernels.factorize_texts(buffers, is_null, codes, room)
     offsets = room.offsets[: n_distinct + 1].copy()
     return codes, StringBuffers(room.data[: offsets[-1]].copy(), offsets).to_arrow()

@@ -109,8 +109,9 @@ class Calendar:
         """Summarize an array of datetimes, ignoring NaT."""
         times = times[~np.isnat(times)]
         days = value_statistics(as_days(times))
-        parts = time_parts(times).items()
-        return cls(days, {name: set(np.unique(values).tolist()) for name, values in parts})
+        hours = pd.unique(times.astype("M8[h]").view(np.int64)).view("M8[h]")
+        parts = time_parts(hours).items()
+        return cls(days, {name: set(pd.unique(values).tolist()) for name, values in parts})
 
     @property
     def varying_parts(self) -> dict[str, list[int]]:
