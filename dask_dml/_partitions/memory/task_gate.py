@@ -61,8 +61,8 @@ _INPUT_FACTOR = 2
 _MIN_SPILLED_BYTES = 2**24
 # The entry that we add to the state of Dask's local scheduler.
 _STATE_ENTRY = "dml-gate"
-# The call that has sent the task raises these errors, so a worker's log would only repeat them.
-_INPUT_ERRORS = ("DataError(", "IncompatibleError(", "IngestError(")
+# The call that has sent the task mends or raises these errors, so a worker need not log them.
+_CALLERS_ERRORS = ("DataError(", "IncompatibleError(", "IngestError(", "ChunkLostError(")
 
 
 class _TaskTurns:
@@ -158,7 +158,7 @@ class WorkerGate(WorkerPlugin):
         self._resources.callback(self._turns.close)
         self._resources.enter_context(admitting_tasks(worker, self._admit, _is_gated))
         self._resources.enter_context(hiding_leak_warnings(manager.is_in_control))
-        self._resources.enter_context(hiding_failures(worker, _INPUT_ERRORS, is_supervised))
+        self._resources.enter_context(hiding_failures(worker, _CALLERS_ERRORS, is_supervised))
         self._resources.enter_context(ordering_catchers)
         retries = PeriodicCallback(self._retry, _RETRY_MS)
         retries.start()
