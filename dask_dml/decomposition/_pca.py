@@ -404,8 +404,9 @@ def _cast(projected: Array, dtype: DTypeLike) -> Array:
 class PCA(_Decomposition):
     """Principal component analysis: projects data onto its directions of largest variance.
 
-    With up to 2,000 features, the data is read once. With more, it is read once per power
-    iteration. Sparse input is never densified, and `transform` is lazy if its input is lazy.
+    With up to 2,000 features, the data is read once, or twice if they are nearly collinear. With
+    more, it is read once per power iteration. Sparse input is never densified, and `transform` is
+    lazy if its input is lazy.
 
     Parameters
     ----------

@@ -12,6 +12,7 @@ PAGE = DOCS / "background/performance_figures.md"
 LINEAR = "Linear models, library by library"
 # The headings of the page, each with the names of its benchmarks.
 SECTIONS = {
+    "Where other libraries are faster": ("sweep",),
     LINEAR: (
         "logistic", "logistic-independent", "wide", "wide-independent", "separable", "small",
         "multinomial", "multinomial-independent", "poisson", "poisson-independent", "ridge",

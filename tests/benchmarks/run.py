@@ -52,6 +52,7 @@ import storage
 import stored_tables
 import streaming
 import study
+import sweep
 import texts
 import topologies
 import tree_defaults
@@ -124,7 +125,7 @@ def main() -> int:
     beside |= everyday.BESIDE | grids.BESIDE | recommenders.BESIDE | private_models.BESIDE
     beside["trees-tables"] = bench_tree_tables
     beside |= parquet.BESIDE | encoding_rules.BESIDE | scaling.BESIDE | hashed_ids.BESIDE
-    beside |= default_pipeline.BESIDE
+    beside |= default_pipeline.BESIDE | sweep.BESIDE
     names = [*beside, *own]
     if unmatched := set(names) ^ set(NAMES):
         parser.error(
