@@ -243,7 +243,7 @@ class BlockRequest(NamedTuple):
             derived = self.chunk.derived.get(number) or self.chunk.derived.setdefault(
                 number, _Derived()
             )
-            with derived.lock:
+            with self.chunk.store.manager.gate.holding(derived.lock):
                 n_repeated = len(derived.steps) - self.n_earlier_steps
                 if n_repeated < 0:
                     raise StaleBlockError

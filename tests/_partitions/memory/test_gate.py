@@ -1,7 +1,8 @@
 """The gate admits as many blocks as the memory has room for, and never none."""
 
+import time
 from concurrent.futures import ThreadPoolExecutor, wait
-from contextlib import suppress
+from contextlib import closing, suppress
 from threading import Barrier, Lock
 from types import SimpleNamespace
 
@@ -11,8 +12,11 @@ from dask.callbacks import Callback
 from support.clusters import DEADLINE_S
 
 import dask_dml as dml
+from dask_dml._engine.held_chunks import BlockRequest, ChunkSpec, HeldChunk
+from dask_dml._partitions.blocks.cache.fit_cache import FitCache
 from dask_dml._partitions.collections.compute import compute, compute_tasks
 from dask_dml._partitions.memory.buffer_manager import BufferManager, MemoryGate, Need, requeue
+from dask_dml.core import Step
 
 MB = 10**6
 READ = Need("read")
@@ -190,3 +194,29 @@ def test_the_holder_of_a_lock_does_not_wait_for_a_turn_that_waits_for_the_lock(g
         turn = pool.submit(gate.wait_for_turn, huge, lambda: None).result(DEADLINE_S)
     other.result()
     assert turn.need == huge
+
+
+def test_two_attempts_at_one_block_do_not_wait_for_each_other():
+    """The first must read the rows again for a step, and the second has a turn meanwhile."""
+    have_turns = Barrier(2, timeout=DEADLINE_S)
+    deadline_s = time.monotonic() + DEADLINE_S
+
+    class Reread(Step):
+        name = "value"
+
+        def __call__(self, block):
+            requeue(min_bytes=10**15)
+            return 1
+
+    def attempt(request):
+        def check_time():
+            assert time.monotonic() < deadline_s
+
+        with request.chunk.store.manager.take_turn(None, check_time, is_declared=True):
+            have_turns.wait()
+            return request.open(0, reads=(), loaded={}).kept
+
+    with ThreadPoolExecutor(2) as pool, closing(FitCache(None, is_shared=False)) as cache:
+        chunk = HeldChunk(ChunkSpec(cache.open(), name="", fields=()), load=None)
+        request = BlockRequest(chunk, steps=[Reread()])
+        assert list(pool.map(attempt, [request] * 2)) == [{"value": 1}] * 2
