@@ -359,7 +359,8 @@ _SUMMARY: dict[str, Rule] = {
 DECLARATIONS: Mapping[type, Mapping[str, Rule]] = {
     Moments: _MOMENTS,
     TargetMoments: _MOMENTS,
-    JointMoments: _MOMENTS | {"n_rows": _counts, "n_targets": _same_everywhere},
+    JointMoments: _MOMENTS
+    | {"n_rows": _counts, "n_targets": _same_everywhere, "is_rough": _left_out(False)},
     ColumnStatistics: {
         "weight mean scatter minimum maximum": _moments_and_range,
         "missing infinite": _counts,

@@ -255,7 +255,8 @@ class _Decomposition(RunParameters, ClassNamePrefixFeaturesOutMixin, RowTransfor
                     TargetKind.NONE,
                     feature_names,
                     with_moments=has_scatter_matrix,
-                    allows_rough=True,
+                    # Parties do not say whether their sums are rough, so none could be refined.
+                    allows_rough=not run.source.columns.is_owned,
                 )
             )
             summary = first_pass.total

@@ -190,7 +190,7 @@ def _factorize_columns(frame: pd.DataFrame) -> tuple[list[NDArray[np.intp]], NDA
 
     The lists of rows are padded to the same length, by repeating their last entry.
     """
-    codes = np.empty(frame.shape, np.intp, order="F")
+    codes = np.empty(frame.shape, np.intp)
     first_rows = []
     for j in range(frame.shape[1]):
         codes[:, j], _ = pd.factorize(frame.iloc[:, j], use_na_sentinel=False)
