@@ -307,9 +307,9 @@ def value_statistics(values: Array) -> ColumnStatistics:
     NaN and infinity are counted, and otherwise skipped. A single column gives Python numbers.
     """
     columns = np.ascontiguousarray(np.atleast_2d(values), np.float64)
-    found = np.empty((6, len(columns)))
-    _kernels.describe_values(columns, found)
-    n_finite, mean, scatter, minimum, maximum, n_missing = found
+    results = np.empty((6, len(columns)))
+    _kernels.describe_values(columns, results)
+    n_finite, mean, scatter, minimum, maximum, n_missing = results
     n_finite = n_finite.astype(np.int64)
     n_missing = n_missing.astype(np.int64)
     n_infinite = values.shape[-1] - n_finite - n_missing

@@ -61,7 +61,7 @@ _INPUT_FACTOR = 2
 _MIN_SPILLED_BYTES = 2**24
 # The entry that we add to the state of Dask's local scheduler.
 _STATE_ENTRY = "dml-gate"
-# The call that has sent the task mends or raises these errors, so a worker need not log them.
+# The call that has sent the task handles or raises these errors, so a worker need not log them.
 _CALLERS_ERRORS = ("DataError(", "IncompatibleError(", "IngestError(", "ChunkLostError(")
 
 
