@@ -46,6 +46,8 @@ from dask_dml._utils.worker_memory import TINY_WORKER_BYTES, explain_small_worke
 _QUORUM = 0.75
 # A task that is late by fewer seconds than this is not worth a speculative copy.
 _STRAGGLER_S = 0.5
+# While all copies of a task are held up, the pause before the next grows by about this factor.
+_COPY_BACKOFF = 4.0
 # Seconds to wait before retrying a failed task. If a worker's death caused the failure, the report
 # of that death may arrive slightly later than the failure itself.
 SETTLE_S = 0.1
@@ -114,6 +116,12 @@ class _Shard:
     @property
     def workers(self) -> set[str]:
         return {attempt.worker for attempt in self.live.values()}
+
+    @property
+    def next_copy_s(self) -> float:
+        """When a further copy may start. Each one loads the blocks again, and may wait as well."""
+        *earlier, latest = self.live.values()
+        return latest.started_s + _STRAGGLER_S * (_COPY_BACKOFF ** len(earlier) - 1.0)
 
 
 class RoundRecovery:
@@ -322,6 +330,8 @@ class RoundRecovery:
             if not healthy:
                 continue
             if all(worker in unavailable for worker in shard.workers):
+                if now_s < shard.next_copy_s:
+                    continue
                 names = ", ".join(sorted(shard.workers))
                 reason = f"{names} is suspect, paused or about to be lost"
                 actions += self._assign(shard_number, now_s, loads, "work-duplicated", reason)

@@ -140,6 +140,15 @@ def test_the_work_of_a_suspect_is_duplicated():
     assert {s.worker for s in submits(cluster.pass_time())} == {"c"}
 
 
+def test_copies_that_wait_for_a_suspect_become_ever_rarer():
+    cluster = Cluster([("a", (0,))], workers=["a", "b"])
+    cluster.unable = {"a"}
+    for _ in range(60):
+        cluster.pass_time(1.0)
+        cluster.move(dict.fromkeys(cluster.recovery.live, "a"))
+    assert len(cluster.recovery.live) == 5
+
+
 def test_lost_work_goes_to_a_suspect_only_if_there_are_no_others():
     cluster = three_workers()
     cluster.unable = {"a", "b", "c"}
