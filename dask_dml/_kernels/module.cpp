@@ -22,6 +22,7 @@ void bind_keys(Module& module);
 void bind_texts(Module& module);
 void bind_formats(Module& module);
 void bind_target_sums(Module& module);
+void bind_counts(Module& module);
 void bind_values(Module& module);
 
 // linear/
@@ -113,6 +114,7 @@ void fill_module(Module& module) {
     bind_texts(module);
     bind_formats(module);
     bind_target_sums(module);
+    bind_counts(module);
     bind_values(module);
 
     // linear/

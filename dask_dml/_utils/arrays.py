@@ -43,3 +43,9 @@ def mark_run_starts(values: NDArray[Any]) -> NDArray[np.bool_]:
 def squeeze_outputs(raw_prediction: Array) -> Array:
     """Reshape raw predictions from (n, 1) to (n,), leaving (n, K) unchanged for K > 1."""
     return raw_prediction[:, 0] if raw_prediction.shape[1] == 1 else raw_prediction
+
+
+def shrink(room: NDArray[Any], length: int) -> NDArray[Any]:
+    """Free the end of a new vector, of which no view may be used afterwards, and return it."""
+    room.resize(length, refcheck=False)
+    return room

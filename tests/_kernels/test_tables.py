@@ -1,6 +1,7 @@
 """The kernels that summarize tables give the right result or an error, on any input."""
 
 import re
+from collections import Counter
 from itertools import pairwise
 
 import numpy as np
@@ -15,9 +16,12 @@ from support.bits import unaligned
 
 from dask_dml import _kernels
 from dask_dml._numerics.matrix.statistics import value_statistics
+from dask_dml._partitions.values.category_keys import hash_names
+from dask_dml._partitions.values.factorized import FactorizedColumn
 from dask_dml._partitions.values.parse_text import may_parse
 from dask_dml._partitions.values.texts import StringBuffers, encode_text, get_buffers, take_texts
-from dask_dml._tables.encoding.target_sums import Lines
+from dask_dml._tables.encoding.category_counts import CategoryCounts, CountArrays
+from dask_dml._tables.encoding.target_sums import N_GROUPS, Lines, TargetSums
 
 ANY_BYTES = st.binary(max_size=20) | st.sampled_from([b"", b"\0", b"abcdefgh", b"abcdefgh\0"])
 
@@ -128,28 +132,92 @@ def make_sums(seed, dtype):
 
 
 @pytest.mark.parametrize("dtype", [np.uint32, np.float64])
-def test_sparse_rows_are_pooled_and_added_like_dense_ones(dtype):
-    first, second = make_sums(0, dtype), make_sums(1, dtype)
+def test_sparse_rows_are_pooled_like_dense_ones(dtype):
+    sums = make_sums(0, dtype)
     destinations = np.random.default_rng(2).integers(5, size=40, dtype=np.int32)
-    columns = Lines.of(scipy.sparse.csc_array(first))
-    pooled = Lines.allocate(len(columns.data), 6, dtype)
-    _kernels.pool_rows(columns, destinations, pooled)
-    assert_array_equal(pooled.to_matrix(7).toarray(), np.eye(6)[destinations].T @ first)
-    assert pooled.to_matrix(7).has_canonical_format
-
-    left, right = (Lines.of(scipy.sparse.csr_array(each)) for each in (first, second))
-    total = Lines.allocate(len(left.data) + len(right.data), 40, dtype)
-    _kernels.add_rows(left, right, total)
-    assert_array_equal(total.to_matrix(7).toarray(), first + second)
-    assert total.to_matrix(7).has_canonical_format
+    columns = Lines.of(scipy.sparse.csc_array(sums))
+    room = Lines.allocate(len(columns.data), 6, dtype)
+    _kernels.pool_sets(columns, destinations, room)
+    pooled = room.to_matrix(6, 7)
+    assert_array_equal(pooled.toarray(), np.eye(6)[destinations].T @ sums)
+    assert pooled.has_canonical_format
 
 
 def test_forged_sums_are_refused():
     lines = Lines.of(scipy.sparse.csr_array(np.ones((2, 2))))
     forged = lines._replace(indptr=np.array([0, 9, 4], np.int32))
     with pytest.raises(ValueError, match="destinations"):
-        _kernels.pool_rows(lines, np.array([0, 2], np.int32), Lines.allocate(4, 2, float))
+        _kernels.pool_sets(lines, np.array([0, 2], np.int32), Lines.allocate(4, 2, float))
     with pytest.raises(ValueError, match="indptr"):
-        _kernels.pool_rows(forged, np.zeros(2, np.int32), Lines.allocate(4, 2, float))
+        _kernels.pool_sets(forged, np.zeros(2, np.int32), Lines.allocate(4, 2, float))
+    moments = np.empty((3, 1, 2))
+    with pytest.raises(ValueError, match="indices"):
+        _kernels.compute_set_moments(lines, np.ones((1, 3)), np.zeros(1, int), 0.0, moments)
+    with pytest.raises(ValueError, match="folds"):
+        _kernels.compute_set_moments(lines, np.ones((2, 3)), np.arange(2), 0.0, moments)
+
+
+def count(rows, weight=None):
+    """Count pairs of a name and a label, which is also the group."""
+    labels = np.array([label for _, label in rows], int)
+    target = TargetSums.of_rows(labels, labels, 100, weight and np.full(len(rows), weight))
+    column = FactorizedColumn(*encode_text(as_text([name for name, _ in rows])))
+    return CategoryCounts.of_rows(column, target)
+
+
+def list_sums(counts):
+    """Return the nonzero sums by name and label."""
+    names = [*as_bytes(counts.names), "uncounted", None]
+    cells = counts.target.matrix.todok().items()
+    return {(names[i], column % N_GROUPS): value for (i, column), value in cells}
+
+
+ROWS = st.lists(st.tuples(ANY_BYTES | st.none(), st.integers(0, 3)), max_size=40)
+
+
+@given(ROWS, ROWS, st.sampled_from([None, 1.0]), st.integers(1, 9))
+def test_categories_are_counted_merged_and_evicted_as_by_a_counter(first, second, weight, n_kept):
+    total = count(first) + count(second, weight)
+    by_name = Counter(name for name, _ in first + second if name is not None)
+    assert dict(zip(as_bytes(total.names), total.counts, strict=True)) == by_name
+    assert_array_equal(total.keys, np.sort(hash_names(total.names)))
+    assert list_sums(total) == Counter(first + second)
+
+    kept = total.keep_frequent(n_kept)
+    assert sorted(kept.counts) == sorted(by_name.values())[-n_kept:]
+    assert kept.n_counted + kept.n_uncounted == by_name.total()
+    names = {*as_bytes(kept.names), None}
+    rows = [(name if name in names else "uncounted", label) for name, label in first + second]
+    assert list_sums(kept) == Counter(rows)
+
+
+@pytest.mark.parametrize("n_bits", [12, 64])
+def test_keys_are_sorted_even_if_their_leading_bits_are_equal(n_bits):
+    keys = np.random.default_rng(0).integers(2**n_bits, size=5000, dtype=np.uint64)
+    column = CountArrays(keys, get_buffers(as_text([b""] * 5000)), np.arange(5000), None)
+    room = CountArrays.allocate(column)
+    _kernels.sort_categories(column, np.empty(0, np.int32), room)
+    assert_array_equal(room.keys, np.sort(keys))
+    assert_array_equal(keys[room.counts], room.keys)
+
+
+def test_forged_counts_are_refused():
+    counts = count([(b"a", 0), (b"b", 1)])
+    sums = Lines.of(counts.target.matrix)
+    arrays = CountArrays(counts.keys, get_buffers(counts.names), counts.counts, sums)
+    overlapping = arrays._replace(sums=sums._replace(indptr=np.array([0, 2, 0, 2, 2], np.int32)))
+    room = CountArrays.allocate(arrays)
     with pytest.raises(ValueError, match="indptr"):
-        _kernels.add_rows(lines, forged, Lines.allocate(8, 2, float))
+        _kernels.merge_categories(arrays, overlapping, CountArrays.allocate(arrays, arrays))
+    with pytest.raises(ValueError, match="room"):
+        _kernels.merge_categories(arrays, arrays, room)
+    with pytest.raises(ValueError, match="indptr"):
+        _kernels.keep_categories(overlapping, np.ones(2, bool), 20, room)
+    with pytest.raises(ValueError, match="indices"):
+        _kernels.keep_categories(arrays, np.zeros(2, bool), 1, room)
+    with pytest.raises(ValueError, match="codes"):
+        _kernels.sort_categories(arrays, np.full(20, 2, np.int32), room)
+    with pytest.raises(ValueError, match="codes"):
+        _kernels.count_rows(np.array([-2], np.int32), np.zeros(2, int))
+    with pytest.raises(ValueError, match="codes"):
+        _kernels.add_to_hashes(np.array([1], np.int32), counts.keys, np.zeros(1, np.uint64))

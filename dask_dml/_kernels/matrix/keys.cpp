@@ -52,10 +52,9 @@ Index rank_columns(
 }
 
 // Write the position that each key of two sorted sets has in their union, and return its size.
-template <class Key>
 Index locate_in_union(
-    View<const Key> left,
-    View<const Key> right,
+    View<const Index> left,
+    View<const Index> right,
     View<Index> left_positions,
     View<Index> right_positions
 ) {
@@ -66,8 +65,8 @@ Index locate_in_union(
     Index j = 0;
     Index position = 0;
     while (i < left.size() && j < right.size()) {
-        const Key left_key = left[i];
-        const Key right_key = right[j];
+        const Index left_key = left[i];
+        const Index right_key = right[j];
         // The larger key's entry is overwritten later. A branch could not be predicted.
         left_positions[i] = position;
         right_positions[j] = position;
@@ -138,7 +137,7 @@ void bind_keys(Module& module) {
     module.add_kernel<rank_columns<int32_t>, rank_columns<int64_t>>(
         "rank_columns", "indices, n_columns, columns, positions"
     );
-    module.add_kernel<locate_in_union<Index>, locate_in_union<uint64_t>>(
+    module.add_kernel<locate_in_union>(
         "locate_in_union", "left, right, left_positions, right_positions"
     );
     module.add_kernel<add_statistics>(

@@ -45,18 +45,36 @@ struct Run {
     Index stop;
 };
 
+constexpr uint64_t EACH_BYTE = 0x0101010101010101;
+
+// Return a word that has 1 in place of each byte between two ASCII characters, and otherwise 0.
+ALWAYS_INLINE uint64_t mark_between(uint64_t word, uint8_t first, uint8_t last) {
+    constexpr uint64_t high_bits = EACH_BYTE << 7;
+    const uint64_t low_bits = word & ~high_bits;  // Adding to these never carries to another byte.
+    const uint64_t is_from_first = low_bits + high_bits - EACH_BYTE * first;
+    const uint64_t is_after_last = low_bits + high_bits - EACH_BYTE * (last + 1);
+    return (is_from_first & ~is_after_last & ~word & high_bits) >> 7;
+}
+
+// Turn the eight bytes of `mark_between` into eight bits.
+ALWAYS_INLINE uint64_t gather_marks(uint64_t marks) {
+    return marks * 0x0102040810204080 >> 56;
+}
+
 // A short string in lower case, and where its letters are.
 class Spelling {
   public:
     explicit Spelling(Text text) : size_(text.size) {
-        for (Index k = 0; k < size_; k++) {
-            const uint8_t byte = text.room[k];
-            const bool is_letter = static_cast<uint8_t>((byte | LOWER_CASE) - 'a') <= 'z' - 'a';
-            const bool is_space = byte == ' ' || static_cast<uint8_t>(byte - '\t') <= '\r' - '\t';
-            bytes_[k] = byte | (is_letter * LOWER_CASE);
-            letters_ |= uint64_t{is_letter} << k;
-            visible_ |= uint64_t{!is_space} << k;
+        for (Index start = 0; start < size_; start += WORD_BYTES) {
+            const uint64_t word = text.read_word(start);
+            const uint64_t letters = mark_between(word | EACH_BYTE * LOWER_CASE, 'a', 'z');
+            const uint64_t spaces = mark_between(word, ' ', ' ') | mark_between(word, '\t', '\r');
+            const uint64_t lowered = word | letters * LOWER_CASE;
+            std::memcpy(&bytes_[start], &lowered, WORD_BYTES);
+            letters_ |= gather_marks(letters) << start;
+            visible_ |= gather_marks(spaces ^ EACH_BYTE) << start;
         }
+        visible_ &= (uint64_t{1} << size_) - 1;
     }
 
     // The letters d (days) and e (exponent) abound in hashes, so they count only where they make

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
+from dask_dml import _kernels
 from dask_dml._partitions.values.category_keys import ABSENT, Keys, hash_names
 from dask_dml._partitions.values.dtypes import read_categories, read_codes, respell_names
 
@@ -41,8 +42,9 @@ class FactorizedColumn:
     @cached_property
     def counts(self) -> NDArray[np.int64]:
         """The number of rows of each name."""
-        # The shift gives missing values a bin that is then dropped.
-        return np.bincount(self.codes + 1, minlength=len(self.names) + 1)[1:]
+        counts = np.zeros(1 + len(self.names), np.int64)
+        _kernels.count_rows(self.codes, counts)
+        return counts[1:]
 
     @cached_property
     def respelled(self) -> tuple[NDArray[np.intp], pa.LargeStringArray]:

@@ -276,16 +276,28 @@ def summarize_text(text: pa.Array, rows: NDArray[np.int64] | None = None) -> Tex
         codes = np.where(rows > 0, codes, -1)  # ignore unused categories
     summary = _count_patterns(text, codes, patterns, rows)
 
-    for form in _list_time_formats(summary.patterns):
-        times = parse_times(text, form)
-        parsed_indices = np.flatnonzero(~np.isnat(times) & (codes >= 0))
-        summary.times[form] = (
-            len(parsed_indices) if rows is None else int(rows[parsed_indices].sum())
-        )
-        if len(parsed_indices):
-            ends = parsed_indices[_locate_ends(times[parsed_indices], form)].tolist()
-            summary.ends[form] = [(int(times[i].astype(np.int64)), text[i].as_py()) for i in ends]
+    forms = _list_time_formats(summary.patterns)
+    pattern_texts = patterns.to_pylist() if forms else []
+    for form in forms:
+        # Few ids, such as "12dec345", fit a format, and only those are parsed.
+        fitting = np.flatnonzero(_mark_fitting(pattern_texts, form)[codes])
+        times = parse_times(text.take(fitting), form)
+        is_parsed = ~np.isnat(times)
+        times = times[is_parsed]
+        parsed = fitting[is_parsed]
+        summary.times[form] = len(parsed) if rows is None else int(rows[parsed].sum())
+        if len(parsed):
+            summary.ends[form] = [
+                (int(times[i].astype(np.int64)), text[parsed[i]].as_py())
+                for i in _locate_ends(times, form)
+            ]
     return summary
+
+
+def _mark_fitting(patterns: Iterable[str], form: str) -> NDArray[np.bool_]:
+    """Return which digit patterns fit a datetime format, followed by False for the code -1."""
+    regex = _compile_time_formats(form)
+    return np.array([*(bool(regex.fullmatch(pattern.strip())) for pattern in patterns), False])
 
 
 def _locate_ends(times: Times, form: str) -> list[int]:
@@ -573,11 +585,10 @@ def parse_times(
     import pyarrow as pa
     from pyarrow import compute
 
-    regex = _compile_time_formats(form)
     codes, patterns = _encode_patterns(text)
-    is_pattern_valid = [bool(regex.fullmatch(pattern.strip())) for pattern in patterns]
+    is_pattern_valid = _mark_fitting(patterns, form)
     valid_patterns = compress(patterns, is_pattern_valid)
-    is_valid = np.array([*is_pattern_valid, False])[codes]  # Nulls have the code -1.
+    is_valid = is_pattern_valid[codes]
     if not is_valid.all():
         text = compute.if_else(pa.array(is_valid), text, None)
     if form == ISO and not any(map(has_offset, valid_patterns)):

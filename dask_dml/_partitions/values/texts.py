@@ -8,6 +8,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dask_dml import _kernels
+from dask_dml._utils.arrays import shrink
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -24,12 +25,14 @@ class StringBuffers(NamedTuple):
         """Return room for a kernel's result."""
         return cls(np.empty(n_bytes, np.uint8), np.empty(n_strings + 1, np.int64))
 
-    def to_arrow(self) -> pa.LargeStringArray:
-        """Return an array that shares these buffers."""
+    def to_arrow(self, n_strings: int) -> pa.LargeStringArray:
+        """Return the strings that a kernel has written, and free the unused room."""
         import pyarrow as pa
 
+        offsets = shrink(self.offsets, n_strings + 1)
+        data = shrink(self.data, offsets[-1])
         return pa.LargeStringArray.from_buffers(
-            len(self.offsets) - 1, pa.py_buffer(self.offsets), pa.py_buffer(self.data)
+            n_strings, pa.py_buffer(offsets), pa.py_buffer(data)
         )
 
 
@@ -71,9 +74,7 @@ def encode_buffers(
     """Like `encode_text`, given the results of `get_buffers` and `mark_nulls`."""
     codes = np.empty(len(buffers.offsets) - 1, np.int32)
     room = StringBuffers.allocate(len(codes), len(buffers.data))
-    n_distinct = _kernels.factorize_texts(buffers, is_null, codes, room)
-    offsets = room.offsets[: n_distinct + 1].copy()
-    return codes, StringBuffers(room.data[: offsets[-1]].copy(), offsets).to_arrow()
+    return codes, room.to_arrow(_kernels.factorize_texts(buffers, is_null, codes, room))
 
 
 def take_texts(names: pa.LargeStringArray, indices: NDArray[np.intp]) -> pa.LargeStringArray:
@@ -81,4 +82,4 @@ def take_texts(names: pa.LargeStringArray, indices: NDArray[np.intp]) -> pa.Larg
     buffers = get_buffers(names)
     taken = StringBuffers.allocate(len(indices), _kernels.measure_texts(buffers, indices))
     _kernels.take_texts(buffers, indices, taken)
-    return taken.to_arrow()
+    return taken.to_arrow(len(indices))

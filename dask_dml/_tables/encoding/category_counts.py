@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from functools import cached_property, reduce
-from operator import add
+from functools import cached_property
+from typing import NamedTuple
 
 import numpy as np
 import pyarrow as pa
-from numpy.typing import NDArray
+from numpy.typing import DTypeLike, NDArray
 from pyarrow import compute
 
 from dask_dml import _kernels
@@ -20,18 +20,56 @@ from dask_dml._partitions.values.category_keys import (
     locate_keys,
 )
 from dask_dml._partitions.values.factorized import FactorizedColumn
-from dask_dml._partitions.values.texts import get_buffers, take_texts
-from dask_dml._tables.encoding.target_sums import TargetSums
-from dask_dml._utils.arrays import mark_run_starts
+from dask_dml._partitions.values.texts import StringBuffers, get_buffers
+from dask_dml._tables.encoding.target_sums import Lines, TargetSums
+from dask_dml._utils.arrays import mark_run_starts, shrink
 
 # The number of distinct values is estimated from this many of the smallest keys, with a standard
 # error of 0.8 % (Bar-Yossef et al., 2002).
 _SKETCH_KEYS = 2**14
 # A category takes this much for its key, its count and the offset of its name.
 _CATEGORY_BYTES = 24
+_MAX_RANKED_COUNT = 2**15 - 1
 
 # `CategoryCounts.target` ends with a set for the uncounted rows, and one for the missing values.
-N_EXTRA_SETS = 2
+N_EXTRA_SETS = _kernels.N_EXTRA_SETS
+
+
+class CountArrays(NamedTuple):
+    """The first fields of `CategoryCounts`, as the kernels read and write them."""
+
+    keys: Keys
+    names: StringBuffers
+    counts: NDArray[np.int64]
+    sums: Lines | None
+
+    @classmethod
+    def allocate(cls, *sources: CountArrays) -> CountArrays:
+        """Return room for all categories of the sources."""
+        n_categories = sum(len(source.keys) for source in sources)
+        n_bytes = sum(len(source.names.data) for source in sources)
+        sums = None
+        if entries := [source.sums.data for source in sources if source.sums is not None]:
+            n_sets = n_categories + N_EXTRA_SETS
+            sums = Lines.allocate(sum(map(len, entries)), n_sets, entries[0].dtype)
+        return cls(
+            keys=np.empty(n_categories, np.uint64),
+            names=StringBuffers.allocate(n_categories, n_bytes),
+            counts=np.empty(n_categories, np.int64),
+            sums=sums,
+        )
+
+    def to_counts(self, n_categories: int, like: TargetSums | None) -> CategoryCounts:
+        """Return what a kernel has written, with the statistics of the target ``like``."""
+        target = None
+        if like is not None and self.sums is not None:
+            target = like.with_rows(self.sums, n_categories + N_EXTRA_SETS)
+        return CategoryCounts(
+            keys=shrink(self.keys, n_categories),
+            names=self.names.to_arrow(n_categories),
+            counts=shrink(self.counts, n_categories),
+            target=target,
+        )
 
 
 @dataclass(frozen=True, eq=False)
@@ -56,16 +94,12 @@ class CategoryCounts:
     @classmethod
     def of_rows(cls, categories: FactorizedColumn, target: TargetSums | None) -> CategoryCounts:
         """Count a column's categories, and add up ``target``, given row by row, for each."""
-        keys = categories.keys
-        order = np.argsort(keys)
-        if target is not None:
-            # The sets of rows are the categories by key, then uncounted rows, then missing values.
-            n_sets = len(keys) + N_EXTRA_SETS
-            set_of_code = np.empty(len(keys), np.int32)
-            set_of_code[order] = np.arange(len(keys))
-            target = target.pool(categories.spread(set_of_code, missing=n_sets - 1), n_sets)
-        names = take_texts(categories.names, order)
-        return cls(keys.take(order), names, categories.counts.take(order), target)
+        names = get_buffers(categories.names)
+        sums = None if target is None else target.by_column
+        column = CountArrays(categories.keys, names, categories.counts, sums)
+        room = CountArrays.allocate(column)
+        _kernels.sort_categories(column, categories.codes, room)
+        return room.to_counts(len(column.keys), target)
 
     @classmethod
     def of_mapping(cls, counts: Mapping[str, int]) -> CategoryCounts:
@@ -81,41 +115,29 @@ class CategoryCounts:
     def __add__(self, other: CategoryCounts) -> CategoryCounts:
         if not other and other.target is None:
             return self
-        # Where each category of `self`, and then of `other`, is in the result.
-        positions = np.empty(len(self) + len(other), np.intp)
-        own_positions, other_positions = np.split(positions, [len(self)])
-        n_categories = _kernels.locate_in_union(
-            self.keys, other.keys, own_positions, other_positions
-        )
-        sources = np.empty(n_categories, np.intp)
-        sources[positions] = np.arange(len(positions))
-        counts = np.zeros(n_categories, np.int64)
-        counts[own_positions] = self.counts
-        np.add.at(counts, other_positions, other.counts)
-        return CategoryCounts(
-            keys=np.concatenate([self.keys, other.keys]).take(sources),
-            names=take_texts(pa.concat_arrays([self.names, other.names]), sources),
-            counts=counts,
-            target=self._add_targets(other, positions, n_categories),
+        own_target, other_target = self._align_targets(other)
+        targets = [target for target in (own_target, other_target) if target is not None]
+        dtype = np.result_type(np.uint32, *(target.matrix.dtype for target in targets))
+        left = self._get_arrays(own_target, dtype)
+        right = other._get_arrays(other_target, dtype)
+        room = CountArrays.allocate(left, right)
+        return replace(
+            room.to_counts(_kernels.merge_categories(left, right, room), own_target),
             n_uncounted=self.n_uncounted + other.n_uncounted,
             evicted_keys=_merge_smallest(self.evicted_keys, other.evicted_keys),
         )
 
-    def _add_targets(
-        self, other: CategoryCounts, positions: NDArray[np.intp], n_categories: int
-    ) -> TargetSums | None:
-        """Add up the target sums of ``self`` and ``other``; return None if neither has any.
+    def _align_targets(self, other: CategoryCounts) -> tuple[TargetSums | None, TargetSums | None]:
+        """Return the target sums of both for the same statistics, unless neither has any."""
+        if self.target is None:
+            return other.target and other.target.clear(len(self) + N_EXTRA_SETS), other.target
+        if other.target is None:
+            return self.target, self.target.clear(len(other) + N_EXTRA_SETS)
+        return self.target.align(other.target)
 
-        ``positions`` says where each category of ``self``, and then of ``other``, is in the result.
-        """
-        n_sets = n_categories + N_EXTRA_SETS
-        extra_sets = np.arange(n_categories, n_sets)  # for uncounted rows and missing values
-        terms = []
-        if self.target is not None:
-            terms.append(self.target.spread(np.append(positions[: len(self)], extra_sets), n_sets))
-        if other.target is not None:
-            terms.append(other.target.spread(np.append(positions[len(self) :], extra_sets), n_sets))
-        return reduce(add, terms) if terms else None
+    def _get_arrays(self, target: TargetSums | None, dtype: DTypeLike = None) -> CountArrays:
+        sums = None if target is None else Lines.of(target.matrix, dtype)
+        return CountArrays(self.keys, get_buffers(self.names), self.counts, sums)
 
     @property
     def n_counted(self) -> int:
@@ -191,25 +213,16 @@ class CategoryCounts:
         if n_categories >= len(self):
             return self
         is_kept = self.select_frequent(n_categories)
-        kept = np.flatnonzero(is_kept)
-        evicted = np.flatnonzero(~is_kept)
-        target = self.target
-        if target is not None:
-            # The target sums of evicted categories are added to those of the uncounted rows.
-            uncounted_set = n_categories
-            missing_set = n_categories + 1
-            destinations = np.full(len(self) + N_EXTRA_SETS, uncounted_set)
-            destinations[kept] = np.arange(n_categories)
-            destinations[-1] = missing_set
-            target = target.pool(destinations, n_categories + N_EXTRA_SETS)
+        arrays = self._get_arrays(self.target)
+        room = CountArrays.allocate(arrays)
+        n_columns = 0 if self.target is None else self.target.matrix.shape[1]
+        kept = room.to_counts(
+            _kernels.keep_categories(arrays, is_kept, n_columns, room), self.target
+        )
         return replace(
-            self,
-            keys=self.keys[kept],
-            names=take_texts(self.names, kept),
-            counts=self.counts[kept],
-            target=target,
-            n_uncounted=self.n_uncounted + int(self.counts[evicted].sum()),
-            evicted_keys=_merge_smallest(self.evicted_keys, self.keys[evicted]),
+            kept,
+            n_uncounted=self.n_uncounted + self.n_counted - kept.n_counted,
+            evicted_keys=_merge_smallest(self.evicted_keys, self.keys.compress(~is_kept)),
         )
 
     def count_fitting(self, limit_bytes: float) -> int:
@@ -217,16 +230,20 @@ class CategoryCounts:
         category_nbytes = _CATEGORY_BYTES + np.diff(get_buffers(self.names).offsets)
         if self.target is not None:
             category_nbytes += self.target.set_nbytes[: len(self)]
-        # Sort by descending count. Counts are capped at 16 bits, which NumPy sorts in linear time;
-        # few categories have more rows, so their order does not matter.
-        rarity = -np.minimum(self.counts, np.iinfo(np.int16).max).astype(np.int16)
-        cumulative_nbytes = np.cumsum(category_nbytes[np.argsort(rarity, kind="stable")])
-        return int(np.searchsorted(cumulative_nbytes, limit_bytes, side="right"))
+        # Few categories have more rows than the cap, so their order does not matter.
+        rarity = _MAX_RANKED_COUNT - np.minimum(self.counts, _MAX_RANKED_COUNT)
+        nbytes_by_rarity = np.bincount(rarity, category_nbytes, minlength=1)
+        cutoff = np.searchsorted(nbytes_by_rarity.cumsum(), limit_bytes, side="right")
+        left_bytes = limit_bytes - nbytes_by_rarity[:cutoff].sum()
+        tied_nbytes = category_nbytes.compress(rarity == cutoff).cumsum()
+        n_ties = np.searchsorted(tied_nbytes, left_bytes, side="right")
+        return int(np.count_nonzero(rarity < cutoff) + n_ties)
 
 
 def _merge_smallest(first: Keys, second: Keys) -> Keys:
     """Return the `_SKETCH_KEYS` smallest distinct keys of two sorted arrays, or all if fewer."""
-    keys = np.sort(np.concatenate([first[:_SKETCH_KEYS], second[:_SKETCH_KEYS]]))
+    keys = np.concatenate([first[:_SKETCH_KEYS], second[:_SKETCH_KEYS]])
+    keys.sort(kind="stable")  # This merges sorted runs.
     return keys[mark_run_starts(keys)][:_SKETCH_KEYS].copy()
 
 

@@ -11,6 +11,7 @@ import pandas as pd
 import pyarrow as pa
 from numpy.typing import NDArray
 
+from dask_dml import _kernels
 from dask_dml._compat.pandas import column_arrays
 from dask_dml._partitions.values.category_keys import Keys, hash_names
 from dask_dml._partitions.values.dtypes import (
@@ -146,9 +147,8 @@ class FrameReader:
         hashes = np.zeros(len(self._frame), np.uint64)
         for j in self.list_columns(CATEGORY):
             categories = self.read_categories(j)
-            # A missing value has the code -1, which selects the appended 0.
-            term_of_code = np.append(categories.keys * factors[j], np.uint64(0))
-            hashes += term_of_code.take(categories.codes)
+            terms = np.append(np.uint64(0), categories.keys * factors[j])
+            _kernels.add_to_hashes(categories.codes, terms, hashes)
         # The first hash covers only the categories. The second adds the numbers and times.
         of_categories = scramble(~hashes)
         for columns, values in self.read_numbers():

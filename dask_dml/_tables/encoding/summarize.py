@@ -43,6 +43,7 @@ from dask_dml._partitions.values.dtypes import (
 from dask_dml._partitions.values.factorized import FactorizedColumn
 from dask_dml._partitions.values.nested import NESTED, NestedSummary, is_nested
 from dask_dml._partitions.values.targets import read_weights
+from dask_dml._partitions.values.texts import take_texts
 from dask_dml._tables.encoding import target_sums
 from dask_dml._tables.encoding.category_counts import CategoryCounts
 from dask_dml._tables.encoding.folds import AtRandom, Folds
@@ -59,7 +60,7 @@ from dask_dml._tables.encoding.summaries import (
     evict_rare_categories,
 )
 from dask_dml._tables.encoding.target_sums import TargetSums, join_targets
-from dask_dml._utils.arrays import take_optional
+from dask_dml._utils.arrays import locate_largest, take_optional
 from dask_dml._utils.batches import consecutive_slices
 from dask_dml._utils.objects import join_reprs
 from dask_dml._utils.resources import release_arrow_memory
@@ -77,6 +78,11 @@ _BATCH_BYTES = 2**23
 _CELL_BYTES = 8
 # A partition without a usable index gets a range of this many row ids.
 _IDS_PER_PARTITION = 2**40
+# Among so many distinct words or ids, this fraction of the rows may look like numbers or dates by
+# chance, as "12dec345" does. Only the most frequent of those are tested, since they may be "NA".
+_MANY_WORDS = 1_000
+_CHANCE_FRACTION = 0.125
+_TESTED_AMONG_WORDS = 20
 _DEFAULT_OPTIONS = SummaryOptions()
 
 
@@ -464,10 +470,14 @@ def _summarize_text(
     may_parse = parse_text.may_parse(distinct_texts)
     if not may_parse.any():
         return NonNumericSummary(text=parse_text.TextSummary(n_uncounted=int(counts.sum())))
-    formats = parse_text.summarize_text(distinct_texts.filter(may_parse), counts[may_parse])
-    formats.n_uncounted += int(counts.sum() - counts[may_parse].sum())
+    candidates = np.flatnonzero(may_parse)
+    has_many_words = len(counts) - len(candidates) >= _MANY_WORDS
+    if has_many_words and counts[candidates].sum() < _CHANCE_FRACTION * counts.sum():
+        candidates = np.sort(candidates[locate_largest(counts[candidates], _TESTED_AMONG_WORDS)])
+    formats = parse_text.summarize_text(take_texts(distinct_texts, candidates), counts[candidates])
+    formats.n_uncounted += int(counts.sum() - counts[candidates].sum())
     sampled_codes = categories.codes[sample_indices]
     # A missing value has the code -1, which selects the appended False.
     rows = np.flatnonzero(np.append(may_parse, False).take(sampled_codes))
-    cells = SampledCells(rows, distinct_texts.take(sampled_codes[rows]))
+    cells = SampledCells(rows, take_texts(distinct_texts, sampled_codes[rows].astype(np.intp)))
     return NonNumericSummary(text=formats, sampled_text=cells)

@@ -23,7 +23,7 @@ from dask_dml._partitions.values.category_keys import Keys
 from dask_dml._partitions.values.dtypes import plain_values
 from dask_dml._tables.encoding.folds import N_FOLDS
 from dask_dml._tables.encoding.frame_reader import FrameReader
-from dask_dml._utils.arrays import positive_or_one
+from dask_dml._utils.arrays import shrink
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError
 
@@ -55,11 +55,12 @@ class Lines(NamedTuple):
         indices = np.empty(n_entries, np.int32)
         return cls(np.empty(n_entries, dtype), indices, np.empty(n_rows + 1, np.int32))
 
-    def to_matrix(self, n_columns: int) -> Csr:
-        """Copy the rows that a kernel has written, without the unused room."""
-        used = slice(self.indptr[-1])
-        arrays = self.data[used].copy(), self.indices[used].copy(), self.indptr
-        return scipy.sparse.csr_array(arrays, (len(self.indptr) - 1, n_columns))
+    def to_matrix(self, n_rows: int, n_columns: int) -> Csr:
+        """Return the rows that a kernel has written, and free the unused room."""
+        n_entries = self.indptr[n_rows]
+        data, indices = (shrink(array, n_entries) for array in (self.data, self.indices))
+        indptr = shrink(self.indptr, n_rows + 1)
+        return scipy.sparse.csr_array((data, indices, indptr), (n_rows, n_columns))
 
 
 @dataclass(frozen=True, eq=False)
@@ -119,45 +120,34 @@ class TargetSums:
         Set i, which is row i of the matrix, goes into ``destinations[i]``.
         """
         pooled = Lines.allocate(self.matrix.nnz, n_sets, self.matrix.dtype)
-        _kernels.pool_rows(self._by_column, destinations.astype(np.int32, copy=False), pooled)
-        return replace(self, matrix=pooled.to_matrix(self.matrix.shape[1]))
+        _kernels.pool_sets(self.by_column, destinations.astype(np.int32, copy=False), pooled)
+        return self.with_rows(pooled, n_sets)
 
     @cached_property
-    def _by_column(self) -> Lines:
+    def by_column(self) -> Lines:
+        """The matrix in the CSC format."""
         return Lines.of(self.matrix.tocsc())
 
-    def spread(self, positions: NDArray[np.intp], n_sets: int) -> TargetSums:
-        """Insert empty rows into the matrix, so that row i becomes row ``positions[i]``.
+    def with_rows(self, rows: Lines, n_sets: int) -> TargetSums:
+        """Return the sums of the same statistics that a kernel has written."""
+        return replace(self, matrix=rows.to_matrix(n_sets, self.matrix.shape[1]))
 
-        ``positions`` must be increasing. The result has ``n_sets`` rows.
-        """
-        n_entries_by_row = np.zeros(n_sets, np.int32)
-        n_entries_by_row[positions] = np.diff(self.matrix.indptr)
-        indptr = np.zeros(n_sets + 1, np.int32)
-        np.cumsum(n_entries_by_row, dtype=np.int32, out=indptr[1:])
-        shape = (n_sets, self.matrix.shape[1])
-        matrix = scipy.sparse.csr_array((self.matrix.data, self.matrix.indices, indptr), shape)
-        return replace(self, matrix=matrix)
+    def clear(self, n_sets: int) -> TargetSums:
+        """Return the sums of the same statistics for some empty sets."""
+        shape = n_sets, self.matrix.shape[1]
+        return replace(self, matrix=scipy.sparse.csr_array(shape, dtype=self.matrix.dtype))
 
     def take(self, sets: NDArray[np.intp]) -> TargetSums:
         """Select some of the sets."""
         return replace(self, matrix=self.matrix[sets])
 
-    def __add__(self, other: TargetSums) -> TargetSums:
-        """Add the sums set by set. The two may have seen different labels."""
-        first, second = self._align(other)
-        dtype = np.result_type(first.matrix.dtype, second.matrix.dtype)
-        left, right = (Lines.of(term.matrix, dtype) for term in (first, second))
-        n_sets, n_columns = first.matrix.shape
-        total = Lines.allocate(len(left.data) + len(right.data), n_sets, dtype)
-        _kernels.add_rows(left, right, total)
-        return replace(first, matrix=total.to_matrix(n_columns))
-
-    def _align(self, other: TargetSums) -> tuple[TargetSums, TargetSums]:
+    def align(self, other: TargetSums) -> tuple[TargetSums, TargetSums]:
         """Give both the same labels, or make both continuous with the same shift."""
         if self.labels is None or other.labels is None:
             shift = self.shift if self.labels is None else other.shift
             return self._as_continuous(shift), other._as_continuous(shift)
+        if self.labels.dtype == other.labels.dtype and np.array_equal(self.labels, other.labels):
+            return self, other
         _, labels = pd.factorize(join_targets([self.labels, other.labels]), sort=True)
         if _are_classes(labels, self.max_classes):
             return self._with_labels(labels), other._with_labels(labels)
@@ -209,31 +199,30 @@ class TargetSums:
 
         ``groups`` is a mask of the groups whose rows count.
         """
-        if self.labels is None:
-            shift = self.shift
-            conversion = np.eye(_N_POWERS)
-        elif label is None:
-            shift = float(self.labels.mean())
-            conversion = _powers(self.labels, shift)
-        else:
-            shift = 0.0
-            conversion = _powers(self.labels == label, shift)
-        # `conversion[s, p]` is what statistic s adds to the sum of (value - shift) ** p. The
-        # Kronecker product applies it to the selected groups, and adds them up.
-        n_rows, sums, squares = (self.matrix @ np.kron(conversion, groups[:, None])).T
-        means = sums / positive_or_one(n_rows)
-        scatter = np.maximum(squares - sums * means, 0.0)
-        return Moments(n_rows, means + shift, scatter)
+        weight, mean, scatter = self._compute_moments(label, np.where(groups, 0, -1), 1)[:, 0]
+        return Moments(weight, mean, scatter)
 
     def compute_fold_moments(self, label: object) -> Moments:
         """Return the moments within each fold, in the shape (`N_FOLDS`, n_sets)."""
-        masks = (~select_training_groups(fold, N_FOLDS) for fold in range(N_FOLDS))
-        folds = [self.compute_moments(label, mask) for mask in masks]
-        return Moments(
-            np.array([fold.weight for fold in folds]),
-            np.array([fold.mean for fold in folds]),
-            np.array([fold.scatter for fold in folds]),
+        return Moments(*self._compute_moments(label, np.arange(N_GROUPS) % N_FOLDS, N_FOLDS))
+
+    def _compute_moments(self, label: object, folds: NDArray[np.int64], n_folds: int) -> Array:
+        """``folds`` has the fold of each group, or -1 if the group is left out."""
+        if self.labels is None:
+            shift = self.shift
+            powers = np.eye(_N_POWERS)
+        elif label is None:
+            shift = float(self.labels.mean())
+            powers = _powers(self.labels, shift)
+        else:
+            shift = 0.0
+            powers = _powers(self.labels == label, shift)
+        moments = np.empty((_N_POWERS, n_folds, self.matrix.shape[0]))
+        sums = Lines.of(self.matrix, np.uint32 if self.matrix.dtype == np.uint32 else np.float64)
+        _kernels.compute_set_moments(
+            sums, powers.repeat(N_GROUPS, axis=0), np.tile(folds, len(powers)), shift, moments
         )
+        return moments
 
 
 def join_targets(targets: Sequence[NDArray[Any]]) -> NDArray[Any]:

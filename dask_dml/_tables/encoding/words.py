@@ -66,7 +66,7 @@ def count_words(texts: CategoryCounts, positions: NDArray[np.intp]) -> CategoryC
             keys=keys,
             names=words,
             counts=occurs.T @ texts.counts[positions[batch]],
-            target=by_word.spread(np.arange(len(keys)), len(keys) + N_EXTRA_SETS),
+            target=by_word.pool(np.arange(len(keys)), len(keys) + N_EXTRA_SETS),
         )
     return total
 
@@ -128,7 +128,7 @@ def _separate_words(texts: pa.LargeStringArray) -> pa.LargeStringArray:
         texts = compute.replace_with_mask(texts, is_unicode, separated)
     data, offsets = get_buffers(texts)
     spaced = data.tobytes().lower().translate(_PUNCTUATION_TO_SPACE)
-    return StringBuffers(np.frombuffer(spaced, np.uint8), offsets).to_arrow()
+    return StringBuffers(np.frombuffer(spaced, np.uint8), offsets).to_arrow(len(offsets) - 1)
 
 
 def _separate_unicode(texts: pa.LargeStringArray) -> pa.LargeStringArray:
