@@ -125,10 +125,7 @@ void sort_categories(Counts<Sum> column, View<const int32_t> codes, NewCounts<Su
         sets[1 + order[i]] = i;
     }
     if (column.sums) {
-        const auto get_set = [&](Index row) {
-            return sets[checked_index("codes", Index{1} + codes[row], sets.size())];
-        };
-        pool_rows(*column.sums, codes.size(), get_set, *room.sums);
+        pool_rows(*column.sums, codes, sets, *room.sums);
     }
 }
 

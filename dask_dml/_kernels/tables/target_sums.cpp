@@ -8,7 +8,12 @@ enum Moment : Index { WEIGHT, MEAN, SCATTER, N_MOMENTS };
 
 template <class Sum>
 void pool_sets(Lines<Sum> columns, View<const int32_t> destinations, NewRows<Sum> pooled) {
-    pool_rows(columns, destinations.size(), [=](Index row) { return destinations[row]; }, pooled);
+    const auto rows = empty<int32_t>(1 + pooled.size());
+    std::iota(rows.begin(), rows.end(), -1);
+    for (Index i = 0; i < destinations.size(); i++) {
+        checked_index("destinations", destinations[i], pooled.size());
+    }
+    pool_rows(columns, destinations, rows, pooled);
 }
 
 // Write the moments of each set in each of some folds, in the shape (3, folds, sets).

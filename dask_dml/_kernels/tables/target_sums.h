@@ -2,6 +2,8 @@
 #pragma once
 
 #include <algorithm>
+#include <numeric>
+#include <utility>
 
 #include "core/buffer.h"
 #include "matrix/csr.h"
@@ -42,44 +44,55 @@ struct NewRows {
     }
 };
 
-// Add each of the `n_rows` of a CSC matrix to the row of `pooled` that `get_destination` names.
-template <class Sum, class GetDestination>
+// Add up the rows of a CSC matrix by their `codes`, which begin at -1.
+//
+// The total of code c becomes row `destinations[1 + c]` of `pooled`. No two may be equal.
+template <class Sum>
 void pool_rows(
-    Lines<Sum> columns, Index n_rows, GetDestination get_destination, NewRows<Sum> pooled
+    const Lines<Sum> columns,
+    const View<const int32_t> codes,
+    const View<const int32_t> destinations,
+    const NewRows<Sum> pooled
 ) {
     pooled.check(columns.data.size());
-    // Columns come in order, so an entry either begins a cell or adds to the last one of its row.
-    const auto last_columns = empty<int32_t>(pooled.size());
-    const View<int32_t> sizes = pooled.indptr.slice(1, pooled.size() + 1);
-    struct Place {
-        int32_t row;
-        int32_t cell;  // counted from 1
+    struct Cell {
+        int32_t place;  // its latest column in `totals`, and its code or row in `cells`
+        Sum sum;
     };
-    const auto places = empty<Place>(columns.data.size());
-    last_columns.fill(-1);
+    const auto totals_buffer = empty<Cell>(destinations.size());
+    const auto cells_buffer = empty<Cell>(columns.data.size() + 1);
+    const View<Cell> totals = totals_buffer;
+    const View<Cell> cells = cells_buffer;
+    std::vector<Index> column_ends;
+    totals.fill({-1, 0});
     pooled.indptr.fill(0);
-    for (Index column = 0; column < columns.size(); column++) {
+    Index n_cells = 0;
+    for (int32_t column = 0; column < columns.size(); column++) {
         const auto [start, stop] = columns.locate(column);
+        const Index first_cell = n_cells;
         for (Index at = start; at < stop; at++) {
-            const Index source = checked_index("indices", columns.indices[at], n_rows);
-            const int32_t row =
-                checked_index("destinations", get_destination(source), sizes.size());
-            sizes[row] += last_columns[row] != column;
-            last_columns[row] = column;
-            places[at] = {row, sizes[row]};
+            const Index row = checked_index("indices", columns.indices[at], codes.size());
+            const Index code = checked_index("codes", Index{1} + codes[row], totals.size());
+            const Cell total = totals[code];
+            totals[code] = {column, total.sum + columns.data[at]};
+            cells[n_cells].place = code;
+            n_cells += total.place != column;  // A branch could not be predicted.
         }
+        for (Cell& cell : cells.slice(first_cell, n_cells)) {
+            cell = {destinations[cell.place], std::exchange(totals[cell.place].sum, 0)};
+            pooled.indptr[cell.place]++;
+        }
+        column_ends.push_back(n_cells);
     }
 
-    for (Index row = 0; row < pooled.size(); row++) {
-        pooled.indptr[row + 1] += pooled.indptr[row];
-    }
-    pooled.data.slice(0, pooled.indptr[pooled.size()]).fill(0);
-    for (Index column = 0; column < columns.size(); column++) {
-        const auto [start, stop] = columns.locate(column);
-        for (Index at = start; at < stop; at++) {
-            const Index position = pooled.indptr[places[at].row] + places[at].cell - 1;
+    // Each pointer begins at the end of its row, and moves to its start.
+    std::partial_sum(pooled.indptr.begin(), pooled.indptr.end(), pooled.indptr.begin());
+    for (Index column = columns.size() - 1; column >= 0; column--) {
+        for (const Cell cell :
+             cells.slice(column ? column_ends[column - 1] : 0, column_ends[column])) {
+            const Index position = --pooled.indptr[cell.place];
             pooled.indices[position] = column;
-            pooled.data[position] += columns.data[at];
+            pooled.data[position] = cell.sum;
         }
     }
 }
