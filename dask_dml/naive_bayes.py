@@ -12,10 +12,11 @@ from typing import Any, ClassVar, Self
 
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
-from scipy.special import logsumexp
+from scipy.special import log_softmax, softmax
 from sklearn import naive_bayes
 from sklearn.utils.validation import check_is_fitted
 
+from dask_dml import _kernels
 from dask_dml._engine.class_sums import (
     ClassQuery,
     compute_class_moments,
@@ -25,6 +26,7 @@ from dask_dml._engine.data_summary import DataSummary
 from dask_dml._inputs.coordinates import check_coordinates, remember_coordinates
 from dask_dml._inputs.rows import open_rows
 from dask_dml._numerics.matrix.categorical import expand_codes
+from dask_dml._numerics.matrix.moments import dense_pieces
 from dask_dml._numerics.matrix.operations import BlockMatrix
 from dask_dml._numerics.matrix.statistics import Moments
 from dask_dml._partitions.collections.column_sums import ColumnSum
@@ -220,13 +222,13 @@ def _predict_labels(classes: NDArray[Any], joint: Array) -> NDArray[Any]:
 
 
 def _compute_probabilities(joint: Array) -> Array:
-    return np.exp(_normalize(joint))
+    return np.ascontiguousarray(softmax(np.asfortranarray(joint), axis=1))
 
 
 def _normalize(joint: Array) -> Array:
     """Convert log P(x, y) to log P(y | x)."""
     # NumPy reduces short rows several times as fast if they are stored by columns.
-    return np.asarray(joint - logsumexp(np.asfortranarray(joint), axis=1, keepdims=True))
+    return np.ascontiguousarray(log_softmax(np.asfortranarray(joint), axis=1))
 
 
 @init_accepts_dask_ml_arguments
@@ -303,11 +305,11 @@ def _sum_standardized_squares(X: BlockMatrix, means: Array, variances: Array) ->
     """Sum (x - mean)^2 / variance over the features, shape (n_samples, n_classes)."""
     X = expand_codes(X)
     if isinstance(X, np.ndarray):
-        by_class = [
-            ((X - mean) ** 2 / variance).sum(axis=1)
-            for mean, variance in zip(means, variances, strict=True)
-        ]
-        return np.stack(by_class, axis=1)
+        sums = np.empty((len(X), len(means)))
+        by_class = np.ascontiguousarray(means), np.ascontiguousarray(1.0 / variances)
+        for rows, piece in dense_pieces(X, 1):
+            _kernels.sum_standardized_squares(piece, *by_class, sums[rows])
+        return sums
     # For sparse X, use (x - m)^2 = x^2 - 2xm + m^2, which keeps X sparse.
     terms_with_x = X.power(2) @ (1.0 / variances).T - X @ (2.0 * means / variances).T
     return np.asarray(terms_with_x + (means**2 / variances).sum(axis=1))

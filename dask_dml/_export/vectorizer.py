@@ -46,6 +46,7 @@ from dask_dml._numerics.matrix.categorical import NO_CATEGORY
 from dask_dml._partitions.collections.raw_columns import NAN_CODE
 from dask_dml._partitions.values import dates
 from dask_dml._partitions.values.dtypes import R_MISSING_INTEGER, plain_name
+from dask_dml._partitions.values.factorized import FactorizedColumn
 from dask_dml._partitions.values.parse_text import DURATION, ISO
 from dask_dml._tables.encoding import encoders
 from dask_dml._tables.encoding.category_table import CategoryTable
@@ -251,7 +252,7 @@ def _encode_numbered_id(
 
 
 def _get_values(table: CategoryTable, feature_index: int, categories: list[Any]) -> list[float]:
-    positions = [table.locate_value(value) for value in categories]
+    positions = table.locate_rows(FactorizedColumn.of(pd.Series(categories, dtype=object)))
     values = table.values[0]  # Only the table for the training rows has more than this one fold.
     return [float(value) for value in values[positions, feature_index]]
 

@@ -79,6 +79,9 @@ SUM_SQUARES: int
 MINIMUM: int
 MAXIMUM: int
 
+def sum_standardized_squares(
+    X: NDArray[np.floating], means: Array, precisions: Array, sums: Array
+) -> None: ...
 def add_columns(X: NDArray[np.floating], weight: Array, batch_rows: int, sums: Array) -> None: ...
 
 # matrix/products.cpp
@@ -88,6 +91,7 @@ def center_and_mirror(upper: Array, half: Array, center: Array) -> None: ...
 
 # matrix/sparse.cpp
 
+def order_stored_values(X: CsrRows, order: NDArray[np.int64]) -> None: ...
 def put_csr_scores(
     X: CsrRows, shift: Array, coef: Array, constant: Array, scores: Array
 ) -> None: ...

@@ -122,6 +122,7 @@ class EigensolverState(State):
     # The orthonormal Krylov basis, and the scatter matrix times each basis vector; shape (m, p).
     basis: Array
     products: Array
+    restricted: Array  # the scatter matrix in the coordinates of the basis, shape (m, m)
     asked: Array  # vectors to project the data onto in the next pass, shape (l, p)
     vectors: Array  # best approximate eigenvectors in the span of the basis, shape (l, p)
     squares: Array  # their eigenvalues, which are the squared singular values, shape (l,)
@@ -162,6 +163,7 @@ class Eigensolver(Solver[EigensolverState]):
         return EigensolverState(
             basis=no_vectors,
             products=no_vectors,
+            restricted=np.empty((0, 0)),
             asked=first_vectors,
             vectors=no_vectors,
             squares=np.empty(0),
@@ -212,8 +214,9 @@ class Eigensolver(Solver[EigensolverState]):
         """
         basis = np.concatenate([state.basis, state.asked])
         products = np.concatenate([state.products, new_products])
-        restricted = basis @ products.T
-        eigenvalues, eigenvectors = np.linalg.eigh(0.5 * (restricted + restricted.T))
+        coordinates = new_products @ basis.T
+        restricted = _append_rows(state.restricted, coordinates)
+        eigenvalues, eigenvectors = np.linalg.eigh(restricted)
         # Keep the largest eigenvalues, which are the squared singular values of the data.
         squares = np.maximum(eigenvalues[::-1][: self.n_vectors], 0.0)
         rotation = eigenvectors.T[::-1][: self.n_vectors]
@@ -224,7 +227,7 @@ class Eigensolver(Solver[EigensolverState]):
         residuals = rotation[wanted] @ products - squares[wanted, None] * vectors[wanted]
         relative_residual = np.linalg.norm(residuals, axis=1).max(initial=0.0) / largest
         # The division makes the threshold for rounding errors independent of the data's scale.
-        new_directions = _extend_basis(new_products / largest, basis)
+        new_directions = _extend_basis(new_products / largest, basis, coordinates / largest)
         ending = check_convergence(
             left=relative_residual,
             enough=max(self.tol, _ROUNDING),
@@ -238,11 +241,18 @@ class Eigensolver(Solver[EigensolverState]):
             value=unexplained_scatter,
             basis=basis,
             products=products,
+            restricted=restricted,
             asked=new_directions,
             vectors=vectors,
             squares=squares,
             ending=ending,
         )
+
+
+def _append_rows(symmetric: Array, rows: Array) -> Array:
+    """Enlarge a symmetric matrix, given the last rows of the result."""
+    borders, corner = np.hsplit(rows, [len(symmetric)])
+    return np.block([[symmetric, borders.T], [borders, 0.5 * (corner + corner.T)]])
 
 
 def _refine(state: EigensolverState, gram: Array) -> EigensolverState:
@@ -257,18 +267,18 @@ def _refine(state: EigensolverState, gram: Array) -> EigensolverState:
     return replace(state, vectors=rotation @ state.vectors, squares=singular_values**2)
 
 
-def _extend_basis(vectors: Array, basis: Array) -> Array:
-    """Orthonormalize ``vectors`` against ``basis``, and return only the new directions.
+def _extend_basis(vectors: Array, basis: Array, coordinates: Array) -> Array:
+    """Orthonormalize vectors against ``basis``, given their coordinates in it.
 
-    The result is empty if the vectors lie in the span of the basis, up to rounding error.
+    The result has only the new directions, and so none if the vectors lie in the span of the basis.
     """
     is_basis_complete = len(basis) == basis.shape[1]
     if is_basis_complete:
         return np.empty((0, len(basis)))
     # We orthogonalize twice, because a single Gram-Schmidt pass is inaccurate for vectors that lie
     # almost in the span of the basis.
-    for _ in range(2):
-        vectors = vectors - (vectors @ basis.T) @ basis
+    vectors = vectors - coordinates @ basis
+    vectors -= (vectors @ basis.T) @ basis
     directions, triangle, _ = scipy.linalg.qr(vectors.T, mode="economic", pivoting=True)
     n_new = int(np.count_nonzero(np.abs(np.diag(triangle)) > _ROUNDING))
     directions = directions[:, :n_new].T

@@ -205,7 +205,8 @@ def _count_values(column: ColumnData) -> pd.Series[int]:
         numbers = read_floats(column.raw.counts.index.tolist(), column.raw.form)
         return column.raw.counts.groupby(numbers).sum()
     values = column.raw.sampled_days if column.raw.kind == "time" else column.sample
-    return pd.Series(values).value_counts()
+    distinct, counts = np.unique(pd.Series(values).dropna().to_numpy(), return_counts=True)
+    return pd.Series(counts, distinct)
 
 
 def _has_one_number(statistics: ColumnStatistics) -> bool:
@@ -261,7 +262,9 @@ def _draw_histogram(overview: ColumnOverview, column: ColumnData) -> NDArray[np.
         return np.full(len(column.sample), -1)
     values = np.clip(values, -_MAX_DRAWN, _MAX_DRAWN)
     edges = np.linspace(values.min(), values.max(), _N_BARS + 1)
-    if np.all(values % 1 == 0):  # Bars of unequal numbers of whole values would look like a comb.
+    if np.all(
+        np.floor(values) == values
+    ):  # Bars of unequal numbers of whole values would look like a comb.
         step = np.ceil((values.max() - values.min() + 1) / _N_BARS)
         edges = values.min() + step * np.arange((values.max() - values.min()) // step + 2)
     bars = np.searchsorted(edges[1:-1], values, side="right")

@@ -458,9 +458,11 @@ def _list_columns(
 ) -> list[ColumnData]:
     """Collect what is known of each raw column. A store has a feature for each category."""
     _, described, raw_sample = contents or TableContents(None)
-    matrix = None
+    matrix: Any = None
     if features.sample is not None:
-        matrix = scipy.sparse.hstack([as_csr(part) for part in features.sample.parts], "csc")
+        parts = features.sample.parts
+        is_dense = all(isinstance(part, np.ndarray) for part in parts)
+        matrix = np.hstack(parts) if is_dense else scipy.sparse.hstack([*map(as_csr, parts)], "csc")
     category_counts = _count_categories(features, stored)
     spans = replace(stored, names=stored.names[:_MAX_DESCRIBED]).locate_features()
     columns = []
@@ -478,7 +480,7 @@ def _list_columns(
         elif raw_sample is not None:
             sample = raw_sample[name]
         elif matrix is not None and raw.family == "number":
-            sample = pd.Series(matrix[:, span].toarray().ravel(), dtype=float)
+            sample = pd.Series(as_dense(matrix[:, span]).ravel(), dtype=float)
         (statistics,) = features.statistics.take(np.array([span.start])).split()
         quantiles = features.quantiles.values[2:-2, span.start]  # from 1 % to 99 %
         columns.append(ColumnData(name, raw, statistics, quantiles, sample))

@@ -545,6 +545,8 @@ class MeanError(_ByOutput):
         if "multioutput" in inspect.signature(self.function).parameters:
             options = options | {"multioutput": "raw_values"}
         errors = np.zeros(y.shape[1])
+        if rows.sample_weight is None:
+            return len(y), errors + len(y) * self.function(y, predicted, **options) ** self.root
         # Weights of both signs could cancel within a block, whose mean would then be undefined.
         for sign in (1, -1):
             weight = np.maximum(sign * rows.weight, 0.0)

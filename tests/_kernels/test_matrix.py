@@ -14,7 +14,7 @@ from dask_dml._numerics.matrix.categorical import CategoricalBlock
 from dask_dml._numerics.matrix.coded_rows import CodedRows
 from dask_dml._numerics.matrix.csr_rows import CsrRows
 from dask_dml._numerics.matrix.keyed import drop_empty_columns, merge_keys
-from dask_dml._numerics.matrix.operations import implicit_rows
+from dask_dml._numerics.matrix.operations import as_csr, implicit_rows
 from dask_dml.errors import DataError
 
 NONE = np.empty(0)
@@ -49,7 +49,7 @@ def count_stored(rows):
 
 
 def assert_sums_match(rows, dense):
-    for n_outputs in (1, 3):
+    for n_outputs in (1, 3, 23):
         assert_allclose(row_sums(rows, n_outputs), dense.sum(axis=1))
         assert_allclose(column_sums(rows, n_outputs), dense.sum(axis=0))
     assert_allclose(gram(rows), dense.T @ dense)
@@ -176,3 +176,31 @@ def test_statistics_must_match_their_positions():
     values = np.ones(1)
     with pytest.raises(ValueError, match="mean has the shape"):
         _kernels.add_statistics(np.arange(2), *[values] * 4, 1.0, 1.0, True, np.zeros((4, 2)))
+
+
+@pytest.mark.parametrize("dtype", [bool, np.int64, np.float32])
+@pytest.mark.parametrize("n_columns", [9, 400, 2**31 + 1])
+def test_rows_of_any_length_are_sorted_and_their_duplicates_summed(n_columns, dtype):
+    random = np.random.default_rng(0)
+    indptr = np.cumsum([0, 3, 0, 8, 41, 256, 257, 1])
+    indices = random.integers(n_columns, size=indptr[-1])
+    data = random.integers(1, 9, size=indptr[-1]).astype(dtype)
+    given = scipy.sparse.csr_matrix((data, indices.copy(), indptr), (7, n_columns))
+    rows = as_csr(given)
+    assert_array_equal(given.indices, indices)
+    expected = scipy.sparse.csr_array((data.astype(rows.dtype), indices, indptr), given.shape)
+    expected.sum_duplicates()
+    for name in ("data", "indices", "indptr"):
+        assert_array_equal(getattr(rows, name), getattr(expected, name))
+
+
+@pytest.mark.parametrize("n_columns", [0, 3, 8, 21])
+def test_standardized_squares_are_summed_for_each_class(n_columns):
+    random = np.random.default_rng(0)
+    X = random.random((5, n_columns), np.float32)
+    means, precisions = random.random((2, 3, n_columns))
+    sums = np.empty((5, 3))
+    _kernels.sum_standardized_squares(unaligned(X), means, precisions, sums)
+    assert_allclose(sums, np.sum((X[:, None] - means) ** 2 * precisions, axis=2))
+    with pytest.raises(ValueError, match="means"):
+        _kernels.sum_standardized_squares(X, means[:2], precisions, sums)

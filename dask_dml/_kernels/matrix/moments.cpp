@@ -71,9 +71,42 @@ void add_columns(
     }
 }
 
+// Write each row's sum of squared distances from each class's `means`, times its `precisions`.
+template <class Float>
+void sum_standardized_squares(
+    View<const Float, 2> X,
+    View<const double, 2> means,
+    View<const double, 2> precisions,
+    View<double, 2> sums
+) {
+    const Index n_columns = X.shape(1);
+    const Index n_whole = n_columns / LANES * LANES;
+    require_shape("means", means, {sums.shape(1), n_columns});
+    require_shape("precisions", precisions, means.shape());
+    require_shape("sums", sums, {X.shape(0), means.shape(0)});
+    for (Index i = 0; i < X.shape(0); i++) {
+        for (Index k = 0; k < means.shape(0); k++) {
+            Vector squares = splat(0.0);
+            for (Index j = 0; j < n_whole; j += LANES) {
+                const Vector difference = load(X[i], j) - load(means[k], j);
+                squares += difference * difference * load(precisions[k], j);
+            }
+            double sum = total(squares);
+            for (Index j = n_whole; j < n_columns; j++) {
+                const double difference = X(i, j) - means(k, j);
+                sum += difference * difference * precisions(k, j);
+            }
+            sums(i, k) = sum;
+        }
+    }
+}
+
 }  // namespace
 
 void bind_moments(Module& module) {
+    module.add_kernel<sum_standardized_squares<double>, sum_standardized_squares<float>>(
+        "sum_standardized_squares", "X, means, precisions, sums"
+    );
     module.add_constant("LANES", LANES);
     module.add_constant("SUM", SUM);
     module.add_constant("SUM_SQUARES", SUM_SQUARES);

@@ -2,7 +2,9 @@
 //
 // `shift` is subtracted from the stored values of each column, unless it is empty.
 #include <algorithm>
+#include <numeric>
 
+#include "core/simd.h"
 #include "matrix/csr.h"
 #include "matrix/moments.h"
 
@@ -13,9 +15,15 @@ ALWAYS_INLINE double apply_shift(double value, View<const double> shift, Index c
     return shift.empty() ? value : value - shift[column];
 }
 
-ALWAYS_INLINE void add_multiple(View<double> sums, double factor, View<const double> values) {
-    for (Index k = 0; k < sums.size(); k++) {
-        sums[k] += factor * values[k];
+// Call `visit(first, values)` with room for each group of outputs. Groups have 8, 4, 2 or 1
+// outputs, so that their values stay in registers.
+template <Index WIDTH = 8, class Visit>
+ALWAYS_INLINE void for_each_group(Index first, Index n_outputs, Visit visit) {
+    for (; first + WIDTH <= n_outputs; first += WIDTH) {
+        visit(first, std::array<double, WIDTH>{});
+    }
+    if constexpr (WIDTH > 1) {
+        for_each_group<WIDTH / 2>(first, n_outputs, visit);
     }
 }
 
@@ -33,26 +41,20 @@ void put_csr_scores(
     require_shape("coef", coef, {X.n_columns, n_outputs});
     require_shape("scores", scores, {X.n_rows(), n_outputs});
 
-    if (n_outputs == 1) {  // A single sum can stay in a register.
-        for (Index i = 0; i < X.n_rows(); i++) {
-            const auto row = X[i];
-            double score = 0.0;
-            for (Index at = 0; at < row.size(); at++) {
-                const Index j = row.column(at);
-                score += apply_shift(row.value(at), shift, j) * coef(j, 0);
-            }
-            scores(i, 0) = score + constant[0];
-        }
-        return;
-    }
     for (Index i = 0; i < X.n_rows(); i++) {
         const auto row = X[i];
-        scores[i].fill(0.0);
-        for (Index at = 0; at < row.size(); at++) {
-            const Index j = row.column(at);
-            add_multiple(scores[i], apply_shift(row.value(at), shift, j), coef[j]);
-        }
-        add_multiple(scores[i], 1.0, constant);
+        for_each_group(0, n_outputs, [=](Index first, auto sums) {
+            for (Index at = 0; at < row.size(); at++) {
+                const Index j = row.column(at);
+                const double x = apply_shift(row.value(at), shift, j);
+                for (size_t k = 0; k < sums.size(); k++) {
+                    sums[k] += x * coef(j, first + k);
+                }
+            }
+            for (size_t k = 0; k < sums.size(); k++) {
+                scores(i, first + k) = sums[k] + constant[first + k];
+            }
+        });
     }
 }
 
@@ -71,26 +73,23 @@ void add_csr_gradient(
     require_shape("residuals", residuals, {X.n_rows(), n_outputs});
     require_shape("gradient", gradient, {X.n_columns + 1, n_outputs});
 
-    // Setting up a loop over a single output would take longer than its one step.
-    if (n_outputs == 1) {
-        for (Index i = 0; i < X.n_rows(); i++) {
-            const auto row = X[i];
-            const double residual = residuals(i, 0);
-            for (Index at = 0; at < row.size(); at++) {
-                const Index j = row.column(at);
-                gradient(j, 0) += residual * apply_shift(row.value(at), shift, j);
-            }
-            gradient(intercept, 0) += residual;
-        }
-        return;
-    }
     for (Index i = 0; i < X.n_rows(); i++) {
         const auto row = X[i];
-        for (Index at = 0; at < row.size(); at++) {
-            const Index j = row.column(at);
-            add_multiple(gradient[j], apply_shift(row.value(at), shift, j), residuals[i]);
-        }
-        add_multiple(gradient[intercept], 1.0, residuals[i]);
+        for_each_group(0, n_outputs, [=](Index first, auto factors) {
+            for (size_t k = 0; k < factors.size(); k++) {
+                factors[k] = residuals(i, first + k);
+            }
+            const auto add_to_row = [=](View<double> sums, double x) {
+                for (size_t k = 0; k < factors.size(); k++) {
+                    sums[first + k] += x * factors[k];
+                }
+            };
+            for (Index at = 0; at < row.size(); at++) {
+                const Index j = row.column(at);
+                add_to_row(gradient[j], apply_shift(row.value(at), shift, j));
+            }
+            add_to_row(gradient[intercept], 1.0);
+        });
     }
 }
 
@@ -175,9 +174,47 @@ void add_csr_moments(
     }
 }
 
+// Write the positions of the stored values, in the order of their columns within each row.
+template <class Float, class Integer>
+void order_stored_values(CsrRows<Float, Integer> X, View<Index> order) {
+    // A short row is sorted by counting, which is vectorized and has no branch to mispredict.
+    constexpr Index max_counted = 256;
+    require_shape("order", order, {X.indices.size()});
+    using Keys = int32_t __attribute__((vector_size(LANES * sizeof(int32_t))));
+    std::array<int32_t, max_counted> keys;
+    for (Index i = 0; i < X.n_rows(); i++) {
+        const auto row = X[i];
+        const Index start = X.indptr[i];
+        const View<Index> positions = order.slice(start, start + row.size());
+        if (row.size() > max_counted || X.n_columns > INT32_MAX / max_counted) {
+            std::iota(positions.begin(), positions.end(), start);
+            std::stable_sort(positions.begin(), positions.end(), [=](Index left, Index right) {
+                return X.indices[left] < X.indices[right];
+            });
+            continue;
+        }
+        const Index n_padded = pad_length(row.size());
+        for (Index at = 0; at < n_padded; at++) {
+            keys[at] = at < row.size() ? row.column(at) * max_counted + at : INT32_MAX;
+        }
+        for (Index first = 0; first < n_padded; first += LANES) {
+            Keys own;
+            Keys ranks = {};
+            std::memcpy(&own, &keys[first], sizeof own);
+            for (Index other = 0; other < row.size(); other++) {
+                ranks -= keys[other] < own;  // True is -1.
+            }
+            for (Index at = first; at < std::min(first + LANES, row.size()); at++) {
+                positions[ranks[at - first]] = start + at;
+            }
+        }
+    }
+}
+
 }  // namespace
 
 void bind_sparse(Module& module) {
+    module.add_kernel<CSR_VARIANTS(order_stored_values)>("order_stored_values", "X, order");
     module.add_kernel<CSR_VARIANTS(put_csr_scores)>(
         "put_csr_scores", "X, shift, coef, constant, scores"
     );

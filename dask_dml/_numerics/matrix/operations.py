@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, NamedTuple, Protocol, Self, TypeAlias, TypeVar
 
 import numpy as np
 import scipy.sparse
 from numpy.typing import DTypeLike, NDArray
 
+from dask_dml import _kernels
 from dask_dml._numerics.matrix.categorical import CategoricalBlock, coded_row_nbytes, expand_codes
 from dask_dml._numerics.matrix.coded_rows import CodedRows
 from dask_dml._numerics.matrix.csr_rows import CsrRows
@@ -140,12 +141,27 @@ def as_csr(values: Any, dtype: DTypeLike | None = None) -> Csr:
     values = expand_codes(values)
     if dtype is None:
         dtype = np.float32 if values.dtype == np.float32 else np.float64
-    is_ready = isinstance(values, scipy.sparse.csr_array) and values.dtype == dtype
-    rows = values if is_ready else scipy.sparse.csr_array(values, dtype=dtype)
-    if not rows.has_canonical_format:
-        check_structure(rows)  # SciPy would follow invalid row pointers, and crash.
-        rows = rows.copy()
-        rows.sum_duplicates()
+    rows = values
+    if not is_csr(values):
+        rows = scipy.sparse.csr_array(values, dtype=dtype)
+    elif not isinstance(values, scipy.sparse.csr_array) or values.dtype != dtype:
+        # SciPy's `astype` would sort, and more slowly.
+        data = values.data.astype(dtype, copy=False)
+        rows = scipy.sparse.csr_array((data, values.indices, values.indptr), values.shape)
+    return rows if rows.has_canonical_format else _canonicalize(rows)
+
+
+def _canonicalize(X: Csr) -> Csr:
+    """Return a copy with sorted indices and no duplicates."""
+    check_structure(X)  # SciPy would follow invalid row pointers, and crash.
+    order = np.empty(len(X.indices), np.int64)
+    # The order depends only on the indices, so the values may have any dtype.
+    structure = replace(CsrRows.of(X), data=np.empty(len(order), np.float32))
+    _kernels.order_stored_values(structure, order)
+    order = order[: X.indptr[-1]]
+    arrays = X.data.take(order), X.indices.take(order), X.indptr.copy()
+    rows = scipy.sparse.csr_array(arrays, X.shape)
+    rows.sum_duplicates()
     return rows
 
 

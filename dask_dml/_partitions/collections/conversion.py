@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 from dask_dml._compat.dask_arrays import recast
 from dask_dml._compat.xarray import is_unread
 from dask_dml._numerics.matrix.categorical import CategoricalBlock, CodedMatrix, unwrap_coded_matrix
-from dask_dml._numerics.matrix.operations import BlockMatrix, as_dense
+from dask_dml._numerics.matrix.operations import BlockMatrix, as_csr, as_dense, is_csr
 from dask_dml._partitions.collections.compute import compute_tasks, to_parts
 from dask_dml._partitions.collections.dask_arrays import (
     GRIDDED_ADVICE,
@@ -177,6 +177,8 @@ def read_local_features(X: Any) -> Any:
     if is_frame(X):
         dtypes = list(X.dtypes)
         return frame_block(X, float_type(dtypes), is_sparse(dtypes))
+    if is_csr(X) and X.dtype.kind in "biu":
+        return type(X)(as_csr(X))
     if isinstance(X, list | tuple):
         X = np.asarray(X)
     if isinstance(X, np.ndarray) and X.ndim == 2 and X.dtype.kind in "OSU":

@@ -392,7 +392,7 @@ def _measure_row_bytes(batch: pa.RecordBatch) -> float:
     values = batch.column(0)
     if pa.types.is_dictionary(values.type):
         values = values.dictionary_decode()
-    return float(values.nbytes / len(values))
+    return float(values.get_total_buffer_size() / len(values))
 
 
 def estimate_decoded_bytes(

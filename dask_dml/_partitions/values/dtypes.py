@@ -306,10 +306,11 @@ def frame_block(
     )
     if is_sparse:
         return scipy.sparse.hstack([_sparse_column(c, dtype) for c in columns], format="csr")
-    block = np.empty(frame.shape, dtype)
+    # Columns are written several times as fast if they are contiguous.
+    block = np.empty(frame.shape, dtype, order="F")
     for j, column in enumerate(columns):
         block[:, j] = plain_values(_mask_missing_integers(column), "X")
-    return block
+    return np.ascontiguousarray(block)
 
 
 def _convert_numpy_columns(frame: pd.DataFrame, dtype: DTypeLike) -> NDArray[Any]:

@@ -28,11 +28,14 @@ from dask_dml._partitions.values.dtypes import (
 )
 from dask_dml._partitions.values.factorized import FactorizedColumn
 from dask_dml._partitions.values.nested import NESTED, is_nested
+from dask_dml._utils.batches import batch_slices
 from dask_dml._utils.splitmix import scramble
 from dask_dml._utils.typing import Array
 
 # Numeric columns are read in tiles of about this many values, which stay in the CPU cache.
 _TILE_VALUES = 2**17
+_LINE_VALUES = 8
+_COPIED_ROWS = 2**12
 
 
 class RowHashes(NamedTuple):
@@ -104,7 +107,7 @@ class FrameReader:
         """
         columns = np.flatnonzero(self.kinds == NUMBER)
         values_per_column = max(len(self._frame), 1)
-        columns_per_tile = max(_TILE_VALUES // values_per_column, 1)
+        columns_per_tile = max(_TILE_VALUES // values_per_column, self._count_adjacent_columns())
         for tile in np.split(columns, range(columns_per_tile, len(columns), columns_per_tile)):
             values = self._read_tile(tile)
             # R writes a missing integer as this value. Whether it counts as missing depends on the
@@ -117,12 +120,19 @@ class FrameReader:
                 self.types[column] = type_of(series)
             yield tile, values
 
+    def _count_adjacent_columns(self) -> int:
+        """Return how many columns share a line of the CPU's cache."""
+        is_by_rows = self._is_matrix and not self._frame.iloc[:, 0].to_numpy().flags.contiguous
+        return _LINE_VALUES if is_by_rows else 1
+
     def _read_tile(self, columns: NDArray[np.intp]) -> Array:
         """Return some numeric columns as floats, in the shape (n_columns, n_rows)."""
-        if self._is_matrix:  # All columns have one dtype, so those of a tile are adjacent.
-            tile = self._frame.iloc[:, columns[0] : columns[-1] + 1]
-            return np.array(tile.to_numpy().T, np.float64, order="C")
         values = np.empty((len(columns), len(self._frame)))
+        if self._is_matrix:  # All columns have one dtype, so those of a tile are adjacent.
+            tile = self._frame.iloc[:, columns[0] : columns[-1] + 1].to_numpy()
+            for rows in batch_slices(len(tile), _COPIED_ROWS):
+                values[:, rows] = tile[rows].T
+            return values
         for column_values, j in zip(values, columns.tolist(), strict=True):
             # `__init__` has put all columns without a numeric NumPy dtype into `_series`.
             if j in self._series:

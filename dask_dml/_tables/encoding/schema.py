@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import re
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import partial
@@ -42,6 +42,7 @@ from dask_dml._partitions.values.dtypes import (
     plain_column,
     read_floats,
 )
+from dask_dml._partitions.values.factorized import FactorizedColumn
 from dask_dml._partitions.values.notation import Notation
 from dask_dml._partitions.values.origins import attach_record
 from dask_dml._partitions.values.parse_text import DURATION, ISO, MISSING_MARKS, NumberFormat
@@ -66,6 +67,7 @@ from dask_dml._tables.encoding.folds import ByGroup
 from dask_dml._tables.encoding.high_cardinality import choose_labels
 from dask_dml._tables.encoding.select_encoder import EncoderChoice
 from dask_dml._tables.encoding.summaries import ColumnSummary, TableSummary
+from dask_dml._utils.arrays import locate_largest
 from dask_dml._utils.objects import shorten_text
 from dask_dml._utils.resources import release_arrow_memory
 from dask_dml.errors import DataError
@@ -274,7 +276,7 @@ class BatchCheck:
         # A few unseen categories are normal, but unparsable numbers or times are not. Only the
         # encoders of numbers and times describe what is `expected`.
         reports_values = is_all_unusable or (n_unusable and encoder.expected)
-        odd_counts = _count_values(values, unusable) if reports_values else Counter()
+        odd_counts, n_rare = _count_values(values, unusable) if reports_values else (Counter(), 0)
         schema = self.schema[encoder.column]
         hint = _describe_unit_change(encoder, schema, values)
         if odd_counts and isinstance(encoder, TimeEncoder):
@@ -288,7 +290,7 @@ class BatchCheck:
             finding = _ColumnFinding(
                 n_rows=len(unusable),
                 n_unusable=n_unusable,
-                n_odd=odd_counts.total(),
+                n_odd=odd_counts.total() + n_rare,
                 values=dict(odd_counts.most_common(_MAX_VALUES)),
                 expected=encoder.expected,
                 hint=hint,
@@ -361,18 +363,29 @@ def _group_by_column(parts: Sequence[_Inspected]) -> dict[str, list[_ColumnFindi
     return by_column
 
 
-def _count_values(values: Column, unusable: RowMask) -> Counter[str]:
-    """Count the distinct values in the ``unusable`` rows, excluding missing-value markers."""
+def _count_values(values: Column, unusable: RowMask) -> tuple[Counter[str], int]:
+    """Count the distinct values in the ``unusable`` rows, excluding missing-value markers.
+
+    Of many strings, only the most frequent are listed. The rows of the others are returned too.
+    """
     rows = np.flatnonzero(unusable)
+    n_rare = 0
+    counted: Iterable[tuple[object, int]]
     if isinstance(values, list):
-        given = [values[row] for row in rows]
+        counted = ((values[row], 1) for row in rows)
+    elif values.dtype == "str":
+        column = FactorizedColumn.of(values.iloc[rows])
+        frequent = np.sort(locate_largest(column.counts, _MAX_VALUES + len(MISSING_MARKS)))
+        counts = column.counts[frequent]
+        counted = zip(column.names.take(frequent).to_pylist(), counts.tolist(), strict=True)
+        n_rare = int(column.counts.sum() - counts.sum())
     else:
-        given = values.iloc[rows].dropna().tolist()
-    return Counter(
-        repr(value) if isinstance(value, str) else f"{value!s:.80}"
-        for value in given
-        if not (is_missing_value(value) or str(value).strip() in MISSING_MARKS)
-    )
+        counted = ((value, 1) for value in values.iloc[rows].dropna().tolist())
+    odd_counts = Counter[str]()
+    for value, n_rows in counted:
+        if not (is_missing_value(value) or str(value).strip() in MISSING_MARKS):
+            odd_counts[repr(value) if isinstance(value, str) else f"{value!s:.80}"] += n_rows
+    return odd_counts, n_rare
 
 
 def _most_frequent(findings: Sequence[_ColumnFinding], min_rows: int) -> tuple[str, int]:

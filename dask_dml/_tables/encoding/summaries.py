@@ -71,7 +71,7 @@ class SummaryOptions:
     - ``max_classes``: see `TargetSums`.
     - ``samples_rows``: whether to fill `TableSummary.sampled_rows`.
     - ``is_weighted``: whether the partitions come with sample weights.
-    - ``needs_quantiles``: whether the sample of a wide table may exceed its size to stay accurate.
+    - ``needs_quantiles``: whether to sample more than a single row.
     - ``count_limit``: how many distinct values are counted in numeric columns.
     - ``texts``: columns whose evicted values leave the target sums of their words.
     - ``possible_texts``: columns for which that holds if their values have several words.
@@ -518,11 +518,10 @@ def draw_rows(
     ranks: NDArray[np.uint64], n_columns: int, options: SummaryOptions
 ) -> NDArray[np.intp]:
     """Return the indices of the rows to sample; the wider the table, the fewer rows are kept."""
-    min_rows = _MIN_SAMPLE_ROWS if options.needs_quantiles else 1
-    return choose_rows(ranks, count_drawn_rows(n_columns, min_rows))
+    return choose_rows(ranks, count_drawn_rows(n_columns) if options.needs_quantiles else 1)
 
 
-def count_drawn_rows(n_columns: int, min_rows: int = _MIN_SAMPLE_ROWS) -> int:
+def count_drawn_rows(n_columns: int) -> int:
     """Return the number of rows in the sample of a large table."""
     n_fitting = _SAMPLE_VALUES // max(n_columns, 1)
-    return min(max(n_fitting, min_rows), _MAX_SAMPLE_ROWS)
+    return min(max(n_fitting, _MIN_SAMPLE_ROWS), _MAX_SAMPLE_ROWS)

@@ -80,7 +80,8 @@ def check_quotes(text: bytes, dialect: Dialect, n_columns: int, url: str) -> Non
     line_ends = np.flatnonzero(characters == _NEWLINE)
     openings = quotes[::2]
     closings = quotes[1::2]
-    n_breaks = np.searchsorted(line_ends, closings) - np.searchsorted(line_ends, openings)
+    n_quotes_before = np.searchsorted(quotes, line_ends)
+    n_breaks = np.bincount(n_quotes_before[n_quotes_before % 2 == 1] // 2, minlength=1)
     confirmation = f", or quotechar={dialect.quote!r} if it is right"
 
     may_follow = f"{dialect.sep}{dialect.quote}\r\n{' ' * dialect.has_padding}".encode()
