@@ -180,16 +180,18 @@ def describe_column(column: ColumnData, target: Target | None) -> ColumnOverview
     overview.is_lower_bound = is_rounded or (counts.sum() < n_present and not is_constant)
     overview.is_id = column.raw.kind == "id" or _resembles_id(column, counts)
 
+    has_target = target is not None and column.name != target.label.name
+    grouped = column.sample if has_target else column.sample.iloc[:0]
     has_few_numbers = column.raw.family == "number" and 0 < len(counts) <= _N_COMMONEST
     if column.raw.family == "category" or has_few_numbers:
         n_counted = n_present if column.raw.family == "category" else counts.sum()
-        groups = _list_commonest(overview, counts.nlargest(_N_COMMONEST) / n_counted, column.sample)
+        groups = _list_commonest(overview, counts.nlargest(_N_COMMONEST) / n_counted, grouped)
     else:
-        groups = _draw_histogram(overview, column)
+        groups = _draw_histogram(overview, column, grouped)
     if column.raw.is_duration:
         overview.summary = f"seconds: {overview.summary}"
         overview.caption = f"seconds: {overview.caption}".removesuffix(": ")
-    if target is not None and column.name != target.label.name:
+    if target is not None and has_target:
         n_bars = len(overview.labels)
         groups = np.where(column.sample.isna(), n_bars, groups)
         *overview.target_means, overview.target_if_missing = target.average_by(groups, n_bars + 1)
@@ -243,7 +245,9 @@ def _list_commonest(
     return values.get_indexer(pd.Index(sample))
 
 
-def _draw_histogram(overview: ColumnOverview, column: ColumnData) -> NDArray[np.intp]:
+def _draw_histogram(
+    overview: ColumnOverview, column: ColumnData, sample: pd.Series[Any]
+) -> NDArray[np.intp]:
     """Give a row a histogram, whose outer bars include the tails. Return each sampled row's bar."""
     if column.raw.kind == "time":
         statistics = column.raw.days
@@ -259,7 +263,7 @@ def _draw_histogram(overview: ColumnOverview, column: ColumnData) -> NDArray[np.
             values = np.clip(column.sample.dropna().to_numpy(), values[0], values[-1])
         _summarize(overview, statistics, show, facts=_list_moments(statistics, n_digits))
     if not len(values):
-        return np.full(len(column.sample), -1)
+        return np.full(len(sample), -1)
     values = np.clip(values, -_MAX_DRAWN, _MAX_DRAWN)
     edges = np.linspace(values.min(), values.max(), _N_BARS + 1)
     if np.all(
@@ -277,7 +281,7 @@ def _draw_histogram(overview: ColumnOverview, column: ColumnData) -> NDArray[np.
     overview.labels = [f"from {show(edge)}" for edge in edges[:-1]]
     overview.labels[0] = f"from {show(statistics.minimum)}"
     overview.fractions = (np.bincount(bars, minlength=len(edges) - 1) / len(bars)).tolist()
-    return np.searchsorted(edges[1:-1], column.sample.to_numpy(float), side="right")
+    return np.searchsorted(edges[1:-1], sample.to_numpy(float), side="right")
 
 
 def _summarize(

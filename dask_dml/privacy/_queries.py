@@ -51,8 +51,9 @@ NORM_EDGES = 2.0 ** np.arange(-12.0, 8.0, 0.5)
 
 def _quantize(values: Array, limit: Array | int) -> Array:
     """Round to integers of magnitude at most ``limit``. NaN becomes 0."""
-    rounded: Array = np.rint(np.clip(np.nan_to_num(values), -np.floor(limit), np.floor(limit)))
-    return rounded
+    clipped: Array = np.clip(values, -np.floor(limit), np.floor(limit))
+    clipped[np.isnan(clipped)] = 0.0
+    return np.rint(clipped, out=clipped)
 
 
 def _sum_squares(rows: Array) -> Array:

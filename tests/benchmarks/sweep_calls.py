@@ -8,6 +8,7 @@ we get a store, they load NumPy's files.
 
 from __future__ import annotations
 
+import math
 import os
 import subprocess
 import sys
@@ -21,8 +22,11 @@ from typing import Any, NamedTuple
 
 import dask
 import numpy as np
+import pandas as pd
 import polars as pl
 import pyarrow as pa
+import scipy.sparse
+import scipy.stats
 import sweep_data as data
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import FunctionTransformer
@@ -262,6 +266,108 @@ def prepare_command(n_rows: int, side: str) -> Job:
     return partial(subprocess.run, [sys.executable, *words], check=True, capture_output=True)
 
 
+def prepare_network(n_rows: int, side: str) -> Job:
+    """Train one hidden layer for two epochs, with Adam."""
+    X, y = data.numbers(n_rows)
+    if side != OURS:
+        model = look_up(side, "neural_network.MLPClassifier")((256,), batch_size=256, max_iter=2)
+        return partial(model.fit, X.astype(np.float32), y)
+    nn = import_module("torch.nn")
+    model = look_up(side, "neural_network.TorchClassifier")(
+        lambda: nn.Sequential(nn.Linear(X.shape[1], 256), nn.ReLU(), nn.Linear(256, 2)),
+        batch_size=256,
+        epochs=2,
+    )
+    return partial(model.fit, X.astype(np.float32), y)
+
+
+def prepare_als(n_rows: int, side: str) -> Job:
+    events = data.purchases(n_rows)
+    if side == OURS:
+        return partial(look_up(side, "recommendation.ALS")(n_factors=32, max_iter=5).fit, events)
+    make = import_module("implicit.als").AlternatingLeastSquares
+
+    def fit() -> None:
+        cells = [events[name].factorize()[0] for name in ("user", "item")]
+        matrix = scipy.sparse.csr_matrix((np.ones(n_rows, np.float32), cells))
+        make(32, iterations=5, num_threads=1).fit(matrix, show_progress=False)
+
+    return fit
+
+
+def prepare_grid(n_rows: int, side: str) -> Job:
+    """Fit to the pixels of a square image, and classify them."""
+    width = math.isqrt(n_rows)
+    X, y = data.few_numbers(width**2)
+    bands = np.ascontiguousarray(X.T)
+    model = look_up(side, "naive_bayes.GaussianNB")()
+    if side != OURS:
+        return lambda: model.fit(bands.T, y).predict(bands.T).reshape(width, width)
+    xarray = import_module("xarray")
+    image = xarray.DataArray(bands.reshape(-1, width, width), dims=("band", "y", "x"))
+    labels = xarray.DataArray(y.reshape(width, width), dims=("y", "x"))
+    gridded = look_up(side, "wrappers.Gridded")(model)
+    return lambda: gridded.fit(image, labels).predict(image).to_numpy()
+
+
+def prepare_export(file_name: str, n_rows: int, side: str) -> Job:
+    if side != OURS:
+        return make_skrub_pipeline().fit(*data.table(n_rows))[-1].booster_.dump_model
+    model = look_up(side, "tabular_pipeline")("classifier", **dict(HUNDRED_TREES))
+    model.fit(*data.table(n_rows))
+    options = {"dialect": "duckdb", "table": "rows"} if file_name.endswith(".sql") else {}
+    return partial(look_up(side, "export"), model, data.locate(file_name), **options)
+
+
+def prepare_drift(n_rows: int, side: str) -> Job:
+    X, _ = data.table(n_rows)
+    old = X.iloc[: n_rows // 2]
+    new = X.iloc[n_rows // 2 :]
+    if side == OURS:
+        return partial(look_up(side, "compare"), old, new)
+
+    def test_column(name: str) -> object:
+        if X[name].dtype != "str":
+            return scipy.stats.ks_2samp(
+                *(part[name].dropna().to_numpy(float) for part in (old, new))
+            )
+        counts = pd.concat([part[name].value_counts() for part in (old, new)], axis=1)
+        return scipy.stats.chi2_contingency(counts.fillna(0))
+
+    return lambda: list(map(test_column, X.columns))
+
+
+def prepare_private_fit(n_rows: int, side: str) -> Job:
+    X, y = data.numbers(n_rows)
+    if side != OURS:
+        return partial(look_up(side, "linear_model.LogisticRegression")().fit, X, y)
+    frame = data.convert(X, "pandas")
+    schema = dict.fromkeys(frame.columns, (-4.0, 4.0)) | {"y": [0, 1]}
+    budget = {"ledger": data.locate(f"ledger-{n_rows}"), "epsilon": 100.0}
+    table = look_up(side, "privacy.PrivateTable")(frame.assign(y=y), schema, **budget)
+    return partial(look_up(side, "privacy.LogisticRegression")(effects="linear").fit, table, "y")
+
+
+def prepare_distances(n_rows: int, side: str) -> Job:
+    X, _ = data.clusters(n_rows)
+    nearest = look_up(side, "metrics.pairwise_distances_argmin_min")
+    return partial(nearest, X, X[:100])
+
+
+def prepare_columns(n_rows: int, side: str) -> Job:
+    X, _ = data.table(n_rows)
+    transformer = look_up(side, "compose.make_column_transformer")(
+        (look_up(side, "preprocessing.StandardScaler")(), list(X.filter(regex="^x"))),
+        (look_up(side, "preprocessing.OneHotEncoder")(), list(X.filter(regex="^c"))),
+    )
+    return partial(transformer.fit_transform, X)
+
+
+def prepare_validation(n_rows: int, side: str) -> Job:
+    model = look_up(side, "linear_model.LogisticRegression")()
+    return partial(look_up(side, "model_selection.cross_validate"), model, *data.numbers(n_rows))
+
+
 # A title, a function of the rows and the side, the rows of a large input, and the peer.
 OTHERS = [
     ("`GridSearchCV` of boosting", prepare_search, 30_000, "LightGBM"),
@@ -272,6 +378,16 @@ OTHERS = [
     ("`read_frame` of Parquet", partial(prepare_read, "parquet"), 200_000, "polars"),
     ("`ingest` of CSV", partial(prepare_ingest, "csv"), 200_000, "polars, which only copies"),
     ("`ingest` of Parquet", partial(prepare_ingest, "parquet"), 200_000, "polars, likewise"),
+    ("`TorchClassifier.fit`", prepare_network, 50_000, "scikit-learn"),
+    ("`ALS.fit`", prepare_als, 200_000, "implicit"),
+    ("`Gridded` naive Bayes", prepare_grid, 500_000, "scikit-learn on a reshaped array"),
+    ("`export` to ONNX", partial(prepare_export, "model.onnx"), 10_000, "LightGBM's dump of trees"),
+    ("`export` to SQL", partial(prepare_export, "model.sql"), 10_000, "LightGBM's dump of trees"),
+    ("`compare`", prepare_drift, 200_000, "SciPy's tests, column by column"),
+    ("private `LogisticRegression`", prepare_private_fit, 200_000, "scikit-learn, not private"),
+    ("`pairwise_distances_argmin_min`", prepare_distances, 200_000, "scikit-learn"),
+    ("`ColumnTransformer.fit_transform`", prepare_columns, 200_000, "scikit-learn"),
+    ("`cross_validate` of `LogisticRegression`", prepare_validation, 200_000, "scikit-learn"),
     ("`dask dml predict`", prepare_command, 200_000, "a script with skrub and LightGBM"),
 ]
 

@@ -87,6 +87,13 @@ def counts(n_rows: int) -> Pair:
 
 
 @cache
+def purchases(n_rows: int) -> pd.DataFrame:
+    random = np.random.default_rng(0)
+    items = (n_rows // 50) ** random.random(n_rows)
+    return pd.DataFrame({"user": random.integers(n_rows // 20, size=n_rows), "item": items // 1})
+
+
+@cache
 def write_table(n_rows: int, suffix: str) -> str:
     X, y = table(n_rows)
     path = locate(f"{n_rows}.{suffix}")
