@@ -19,7 +19,8 @@ from dask_dml._numerics.matrix.statistics import column_statistics
 from dask_dml._partitions.collections.base_dataset import BaseDataset
 from dask_dml._partitions.collections.compute import compute_sum
 from dask_dml._partitions.collections.raw_columns import Category, RawColumns, drop_blank
-from dask_dml._partitions.values.dtypes import as_pandas, check_numeric, float_type
+from dask_dml._partitions.values.dtypes import float_type
+from dask_dml._partitions.values.plain_values import as_pandas, check_numeric
 from dask_dml._runtime.party_sums import open_party_sums
 from dask_dml._tables.encoding.surrogate import SurrogateSample, reduce_known
 from dask_dml.errors import IncompatibleError

@@ -42,16 +42,16 @@ _COMMANDS = (
         "Write a prediction for each row of a dataset or of files, in input order.",
     ),
     LazyCommand(
-        "split", "model_commands", "Split files or a dataset into a training set and a test set."
+        "split", "split_command", "Split files or a dataset into a training set and a test set."
     ),
     LazyCommand(
         "demo",
-        "model_commands",
+        "demo_command",
         "Train on the New York flights of 2013, and kill a worker during the fit.",
     ),
     LazyCommand(
         "evaluate",
-        "model_commands",
+        "evaluate_command",
         "Evaluate a model on a dataset or on files with a known target.",
     ),
     LazyCommand("jobs", "job_commands", "List the jobs of all users of a cluster, oldest first."),

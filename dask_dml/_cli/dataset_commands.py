@@ -87,7 +87,6 @@ chunks_option = click.option(
 @file_options
 @columns_option("--drop", "Column to exclude.")
 @columns_option("--categorical", "Column of categories, which models see as one-hot features.")
-@columns_option("--one-hot", "Deprecated: use --categorical.")
 @click.option("--ids", metavar="COLUMN", help="Column of row ids.")
 @click.option("--sample-weight", metavar="COLUMN", help="Column of sample weights.")
 @click.option(

@@ -17,8 +17,8 @@ from dask_dml._cli.common import (
     print_result,
     use_cluster,
 )
+from dask_dml._cli.evaluate_command import parse_pos_label, pos_label_option
 from dask_dml._cli.inputs import open_files, open_inputs, refuse_filter
-from dask_dml._cli.model_commands import parse_pos_label, pos_label_option
 from dask_dml._cli.on_mismatch import load_with_on_mismatch, on_mismatch_option
 from dask_dml._export.dialects import DIALECTS
 from dask_dml._export.files import export

@@ -14,6 +14,7 @@ from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
 
 import click
+from dask.utils import format_bytes
 
 from dask_dml._cli.common import (
     Command,
@@ -142,7 +143,7 @@ def run_command(
 def _describe_summary(party: str, summary: RunSummary, log: Path) -> str:
     sent = ", ".join(f"{kind} ({count:,})" for kind, count in summary["sent"].items())
     return (
-        f"{party} sent {sent or 'nothing'}: {summary['n_bytes'] / 1e6:.2f} MB in "
+        f"{party} sent {sent or 'nothing'}: {format_bytes(summary['n_bytes'])} in "
         f"{summary['n_exchanges']:,} exchanges. It dropped {summary['n_dropped']:,} forged or "
         f"replayed packets. The log is {log}"
     )

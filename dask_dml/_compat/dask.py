@@ -572,15 +572,3 @@ def map_with_position(function: Callable[[Any, int, int], Any], frame: Any) -> A
     to call `freeze_partitions` first. The result stays aligned with ``frame``.
     """
     return new_collection(_WithPosition(frame.expr, function))
-
-
-def register_row_indexer(indexer: type) -> None:
-    """Let scikit-learn select rows of all Dask frames, by adding `take` and `iloc` to them."""
-    # scikit-learn selects rows of a Series only if it has an `iloc` attribute.
-    for name, frame_class, register in (
-        ("take", dd.DataFrame, dd.extensions.register_dataframe_accessor),
-        ("take", dd.Series, dd.extensions.register_series_accessor),
-        ("iloc", dd.Series, dd.extensions.register_series_accessor),
-    ):
-        if not hasattr(frame_class, name):
-            register(name)(indexer)

@@ -19,6 +19,7 @@ from uuid import uuid4
 
 from dask.delayed import Delayed
 from dask.typing import Key
+from dask.utils import format_bytes
 from distributed import Client, Future
 
 from dask_dml._distributed.chunk_loaders import ChunkLoaders
@@ -123,10 +124,10 @@ class BlockTable:
         nbytes = sum(self.placement.layout.block_nbytes)
         if nbytes > room_bytes:
             raise ClusterError(
-                f"X has {nbytes / 1e9:.3g} GB in this process, but only {room_bytes / 1e9:.3g} GB "
-                "of the workers' memory is available for blocks: write it with "
-                "dask_dml.write_dataset and fit on the dataset, which is read in parts, or fit "
-                "locally with Runtime(client='local')"
+                f"X has {format_bytes(int(nbytes))} in this process, but only "
+                f"{format_bytes(int(room_bytes))} of the workers' memory is available for blocks: "
+                "write it with dask_dml.write_dataset and fit on the dataset, which is read in "
+                "parts, or fit locally with Runtime(client='local')"
             )
 
     def _load_chunks(self, source: DaskSource) -> None:

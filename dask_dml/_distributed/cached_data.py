@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from copy import copy
-from typing import Any
+from typing import Any, NamedTuple
 
 import dask
 import numpy as np
@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from dask_dml._distributed.loading import make_load_task, split_graph
 from dask_dml._engine.held_chunks import ChunkSpec, HeldChunk
 from dask_dml._faults.scope import Scope, using_cluster
-from dask_dml._inputs.containers import open_if_lazy
+from dask_dml._inputs.containers import Lazy, open_if_lazy
 from dask_dml._inputs.rows import open_rows
 from dask_dml._partitions.blocks.block_source import RawBlock
 from dask_dml._partitions.blocks.cache.fit_cache import FitCache
@@ -56,21 +56,34 @@ def cache_data(X: object, *aligned: object) -> Iterator[list[Any]]:
             yield [dataset, *cached[len(names) :]]
 
 
+class _LazyInput(NamedTuple):
+    """One of the inputs. Its ``grid`` is an array of its Delayed chunks or partitions."""
+
+    position: int
+    rows: Lazy[Any]
+    grid: NDArray[np.object_]
+
+    def rebuild(self, cached_parts: Mapping[Any, Any]) -> Any:
+        """Return the same collection, from those parts that have been cached."""
+        grid = self.grid.copy()
+        for index, part in np.ndenumerate(grid):
+            grid[index] = cached_parts.get(part.key, part)
+        return self.rows.from_cached(grid)
+
+
 def _cache_collections(inputs: list[Any], cleanup: ExitStack) -> list[Any]:
     """Replace the lazy inputs with cached ones. ``cleanup`` ends the cache."""
     check_row_order(*inputs)
-    opened = enumerate(map(open_if_lazy, inputs))
-    # A further dataset stays one, to keep its target and weights.
-    lazy = {position: each for position, each in opened if each.is_lazy and each.dataset is None}
-    # A grid is an array of one input's Delayed chunks or partitions.
-    grids = {position: each.parts_to_cache for position, each in lazy.items()}
-    cached_parts = _cache_parts([grid.ravel() for grid in grids.values()], cleanup)
-
     cached = list(inputs)
-    for position, grid in grids.items():
-        for index, part in np.ndenumerate(grid):
-            grid[index] = cached_parts.get(part.key, part)
-        cached[position] = lazy[position].from_cached(grid)
+    sources = [
+        _LazyInput(position, rows, grid=rows.parts_to_cache)
+        for position, rows in enumerate(map(open_if_lazy, inputs))
+        # A further dataset stays one, to keep its target and weights.
+        if rows.is_lazy and rows.dataset is None
+    ]
+    cached_parts = _cache_parts([source.grid.ravel() for source in sources], cleanup)
+    for source in sources:
+        cached[source.position] = source.rebuild(cached_parts)
     return cached
 
 

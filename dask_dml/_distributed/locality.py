@@ -24,7 +24,7 @@ from functools import partial
 from typing import NamedTuple
 
 import dask
-from dask.utils import parse_bytes
+from dask.utils import format_bytes, parse_bytes
 from distributed import Client
 
 from dask_dml._compat.distributed import in_loop, runs_its_workers
@@ -199,7 +199,8 @@ def arrange(source: DaskSource, fleet: Fleet, needs_rows: str) -> Arrangement:
     if needs_rows and not can_join:
         raise IncompatibleError(
             f"{needs_rows} needs whole rows, but one row of {grid} takes "
-            f"{largest_nbytes / 1e9:.3g} GB and a worker has {fleet.memory_bytes / 1e9:.3g} GB: "
+            f"{format_bytes(int(largest_nbytes))} and a worker has "
+            f"{format_bytes(fleet.memory_bytes)}: "
             f"{advise_rechunking(nbytes / sum(source.row_chunks))}. Most linear models also "
             "work on column chunks, with solver='lbfgs'"
         )
@@ -227,8 +228,8 @@ def _arrange_by_traffic(source: DaskSource, fleet: Fleet, is_recut: bool) -> Arr
     is_together = joining_bytes <= staying_bytes
     decision = "rows are brought together" if is_together else "columns stay where they are"
     why = (
-        f"{grid}: moving it sends {joining_bytes / 1e9:.2g} GB and {_ROUNDS} rounds of scores "
-        f"{staying_bytes / 1e9:.2g} GB, so {decision}"
+        f"{grid}: moving it sends {format_bytes(int(joining_bytes))} and {_ROUNDS} rounds of "
+        f"scores {format_bytes(staying_bytes)}, so {decision}"
     )
     return Arrangement(is_together=is_together, is_recut=is_recut, why=why)
 

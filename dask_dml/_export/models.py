@@ -50,7 +50,7 @@ from dask_dml._export.transformers import (
     transform,
 )
 from dask_dml._numerics.matrix.categorical import NO_CATEGORY
-from dask_dml._partitions.values.dtypes import read_codes
+from dask_dml._partitions.values.category_names import read_codes
 from dask_dml._utils.objects import index_by_value
 from dask_dml.cluster import KMeans
 from dask_dml.ensemble import RandomForestRegressor

@@ -22,13 +22,11 @@ from dask_dml._export.dialects import DIALECTS, quote_name
 from dask_dml._export.expressions import Graph, InputKind
 from dask_dml._export.to_sql import to_sql
 from dask_dml._partitions.collections.file_parts import File
-from dask_dml._partitions.values.dtypes import (
-    as_text,
-    plain_column,
-    read_floats,
-    read_times,
-    value_type,
-)
+from dask_dml._partitions.values.category_names import as_text
+from dask_dml._partitions.values.dtypes import value_type
+from dask_dml._partitions.values.floats import read_floats
+from dask_dml._partitions.values.plain_values import plain_column
+from dask_dml._partitions.values.times import read_times
 from dask_dml._utils.lazy_import import import_extra
 from dask_dml.errors import IncompatibleError
 

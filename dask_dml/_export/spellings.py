@@ -17,7 +17,7 @@ import numpy as np
 import pandas as pd
 
 from dask_dml._export.expressions import CategoryValue
-from dask_dml._partitions.values.dtypes import PLAIN_NUMBER, category_name, plain_name
+from dask_dml._partitions.values.category_names import PLAIN_NUMBER, category_name, plain_name
 from dask_dml._partitions.values.parse_text import FALSE, TRUE
 
 Spelling: TypeAlias = str | CategoryValue

@@ -48,7 +48,7 @@ from dask_dml._export.spellings import EXACT_INTEGER_LIMIT, Spelling, list_stric
 from dask_dml._export.vectorizer import translate_vectorizer
 from dask_dml._numerics.matrix.categorical import NO_CATEGORY, CategoricalBlock
 from dask_dml._numerics.matrix.operations import Csr
-from dask_dml._partitions.values.dtypes import with_float_aliases
+from dask_dml._partitions.values.category_names import with_float_aliases
 from dask_dml._utils.objects import get_library
 from dask_dml._utils.pipelines import flatten_pipeline, is_identity
 from dask_dml.compose import ColumnTransformer

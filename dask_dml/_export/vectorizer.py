@@ -45,7 +45,8 @@ from dask_dml._inputs.raw_input import get_raw_columns
 from dask_dml._numerics.matrix.categorical import NO_CATEGORY
 from dask_dml._partitions.collections.raw_columns import NAN_CODE
 from dask_dml._partitions.values import dates
-from dask_dml._partitions.values.dtypes import R_MISSING_INTEGER, plain_name
+from dask_dml._partitions.values.category_names import plain_name
+from dask_dml._partitions.values.dtypes import R_MISSING_INTEGER
 from dask_dml._partitions.values.factorized import FactorizedColumn
 from dask_dml._partitions.values.parse_text import DURATION, ISO
 from dask_dml._tables.encoding import encoders

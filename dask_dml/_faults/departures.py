@@ -14,6 +14,7 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 
 from dask.typing import Key
+from dask.utils import format_bytes
 from distributed import Scheduler
 
 from dask_dml._compat.scheduler import set_death_count
@@ -92,7 +93,7 @@ class Departures:
             self.feed.publish(
                 "worker-out-of-memory",
                 worker,
-                evidence=f"{observation} its memory limit of {limit_bytes / 1e6:.0f} MB",
+                evidence=f"{observation} its memory limit of {format_bytes(limit_bytes)}",
                 action="treated as lost",
                 memory_limit_bytes=limit_bytes,
             )

@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from dask.utils import format_bytes
 from distributed import Client
 
 from dask_dml._compat.distributed import address_of, count_running_tasks, fetch_workers
@@ -74,14 +75,10 @@ def _describe_paused(
         "workers-paused",
         f"all {len(workers)} workers of the cluster at {scheduler} are paused by Dask, as they "
         f"take more than {pause_fraction:.0%} of their memory limit: "
-        f"{_megabytes(max(used_bytes))} of {_megabytes(min(limits_bytes))}",
+        f"{format_bytes(max(used_bytes))} of {format_bytes(min(limits_bytes))}",
         "unless you can free memory, they are too small: start workers with "
-        f"memory_limit={_megabytes(needed_bytes)!r} or more each",
+        f"memory_limit={format_bytes(int(needed_bytes))!r} or more each",
     )
-
-
-def _megabytes(nbytes: float) -> str:
-    return f"{nbytes / 1e6:.0f} MB"
 
 
 def fetch_shortage(client: Client) -> Shortage | None:

@@ -92,9 +92,10 @@ from dask_dml._storage.parties.federated_dataset import (
     require_features,
 )
 from dask_dml._storage.parties.ownership import Ownership
+from dask_dml._tables.encoding.batch_check import BatchCheck
+from dask_dml._tables.encoding.checked_encoding import encode_partitions, encode_rows
 from dask_dml._tables.encoding.cross_fitting import add_random_groups, with_random_groups
 from dask_dml._tables.encoding.encoders import NamedBlock, TableEncoder
-from dask_dml._tables.encoding.schema import BatchCheck, encode_partitions, encode_rows
 from dask_dml.errors import DataError, IncompatibleError
 
 if TYPE_CHECKING:

@@ -13,8 +13,8 @@ from dask_dml._partitions.collections.base_dataset import BaseDataset
 from dask_dml._partitions.collections.raw_columns import RawColumns, drop_blank
 from dask_dml._partitions.values.dtypes import float_type
 from dask_dml._partitions.values.notation import get_notations
+from dask_dml._tables.encoding.batch_check import is_partial, reconcile
 from dask_dml._tables.encoding.encoders import TableEncoder
-from dask_dml._tables.encoding.schema import is_partial, reconcile
 from dask_dml._tables.encoding.stored_encoding import make_check, make_encoder
 from dask_dml._tables.readers.read_frame import are_table_files, open_for_model
 from dask_dml._utils.call_site import warn_at_call_site

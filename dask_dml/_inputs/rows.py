@@ -12,7 +12,6 @@ from numpy.typing import ArrayLike, NDArray
 from sklearn.base import BaseEstimator, is_classifier
 from sklearn.utils.validation import check_X_y
 
-from dask_dml._compat.dask import register_row_indexer
 from dask_dml._inputs.containers import (
     CHECKS,
     FLOATS,
@@ -42,11 +41,10 @@ from dask_dml._partitions.collections.dask_arrays import (
     ravel_column,
     refuse_extra_dimensions,
 )
-from dask_dml._partitions.collections.indexing import PositionalIndexer
 from dask_dml._partitions.collections.row_order import check_row_order
-from dask_dml._partitions.values.dtypes import plain_values
 from dask_dml._partitions.values.names import default_names
 from dask_dml._partitions.values.origins import FeatureOrigin, get_record, parse_origins
+from dask_dml._partitions.values.plain_values import plain_values
 from dask_dml._partitions.values.targets import TargetKind, advise_on_text, check_offset
 from dask_dml._storage.parties.federated_dataset import (
     JoinedDataset,
@@ -60,11 +58,6 @@ from dask_dml.errors import DataError
 # The memory budget that is passed to `choose_grid`. Blocks get at most 1/32 of it, which is 8 MB.
 # Blocks of NumPy input are sent to workers inside tasks, and Dask warns about tasks over 10 MB.
 _GRID_BYTES = 32 * 8_000_000
-
-# Add `take` and `iloc` to dask frames, so that scikit-learn can select their rows. The call is here
-# because every estimator imports this module, but workers do not import it at start-up. Workers are
-# therefore spared the slow import of dask.dataframe.
-register_row_indexer(PositionalIndexer)
 
 
 class TargetConsumer(Protocol):

@@ -33,8 +33,8 @@ from dask_dml._partitions.collections.dask_frames import (
     get_given_as,
     is_dask_frame,
 )
-from dask_dml._partitions.values.dtypes import as_pandas
 from dask_dml._partitions.values.origins import attach_record, get_record, parse_origins
+from dask_dml._partitions.values.plain_values import as_pandas
 from dask_dml._storage.parties.federated_dataset import TransformedRows
 from dask_dml._utils.objects import get_library
 from dask_dml.errors import IncompatibleError

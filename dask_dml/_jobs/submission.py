@@ -14,7 +14,7 @@ from tempfile import NamedTemporaryFile
 
 import cloudpickle
 from dask.typing import Key
-from dask.utils import parse_bytes, parse_timedelta
+from dask.utils import format_bytes, parse_bytes, parse_timedelta
 from distributed import Client
 
 from dask_dml._compat.distributed import address_of, dumps, fetch_workers
@@ -148,8 +148,8 @@ def _pickle(call: Call) -> PickledCall:
         ) from error
     if len(pickled.content) > _MAX_CALL_BYTES:
         raise CannotDriveError(
-            f"the data in this process takes {len(pickled.content) / 1e9:.2g} GB, too much to send "
-            "to one worker: write it to Parquet or Zarr where the workers can read it"
+            f"the data in this process takes {format_bytes(len(pickled.content))}, too much to "
+            "send to one worker: write it to Parquet or Zarr where the workers can read it"
         )
     return pickled
 

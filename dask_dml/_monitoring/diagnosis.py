@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import pandas as pd
+from dask.utils import format_bytes
 
 from dask_dml._faults.fault_events import (
     FAULTY,
@@ -201,17 +202,17 @@ def _detect_slow_messages(history: pd.DataFrame, faults: pd.DataFrame) -> Iterat
     if history.empty:
         return
     total_s = history["seconds"].sum()
-    megabytes = history["bytes"].sum() / 1e6
+    sent_bytes = history["bytes"].sum()
     # Time in which not even the busiest worker computed went into messages, or into faults.
     idle_s = (history["seconds"] - history["busy_s"]).clip(lower=0.0).sum()
     lost_s = idle_s - faults["cost_s"].sum()
     if link := history.attrs.get("slow_link"):
         evidence = f"{link}; {lost_s:.1f} of {total_s:.1f} s passed in waiting"
         yield _Symptom("slow link", evidence, lost_s)
-    elif megabytes > 0.0 and lost_s >= 0.5 * total_s:
+    elif sent_bytes > 0 and lost_s >= 0.5 * total_s:
         yield _Symptom(
             "messages",
             f"{lost_s:.1f} of {total_s:.1f} s passed without computing, while workers exchanged "
-            f"{megabytes:.3g} MB in {len(history)} rounds",
+            f"{format_bytes(sent_bytes)} in {len(history)} rounds",
             lost_s,
         )

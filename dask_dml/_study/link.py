@@ -41,7 +41,6 @@ WRONG_THREAD = "a study's dataset works only in the thread that runs main(ds): m
 VIEW_BYTES = 32
 # The first byte of a packet.
 _GREETING = b"H"
-_OLD_GREETING = b"G"  # that of version 0.2
 _SESSION = b"S"
 _MARKER = b"M"  # which a site sends to itself, to learn how much it has got through to the broker
 # The sender's key in the roster, its key for this run, and the recipient's if it has seen that.
@@ -325,11 +324,6 @@ class Link:
     def _read(self, peer: _OtherSite, kind: bytes, content: bytes) -> None:
         if kind == _GREETING:
             self._read_greeting(peer, peer.greetings.decrypt(content))
-        elif kind == _OLD_GREETING and peer.greetings.decrypt(content):
-            raise StudyError(
-                f"party {peer.name!r} runs an earlier version of dask_dml: install the same "
-                "version at all sites, and start them again. Their keys stay valid"
-            )
         elif kind == _MARKER and peer is self._itself:  # A forged one only causes a repetition.
             self._last_marker = int.from_bytes(content[:8])
         elif kind != _SESSION:

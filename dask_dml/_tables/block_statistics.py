@@ -27,7 +27,7 @@ from dask_dml._numerics.matrix.statistics import (
     compute_quantiles,
 )
 from dask_dml._partitions.collections.compute import compute_tasks
-from dask_dml._partitions.values.dtypes import dense_block
+from dask_dml._partitions.values.plain_values import dense_block
 from dask_dml._utils.batches import chunk_edges, iter_batches
 from dask_dml._utils.block_progress import follow_blocks
 from dask_dml._utils.objects import index_by_value

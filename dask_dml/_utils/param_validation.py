@@ -2,20 +2,27 @@
 
 from __future__ import annotations
 
-import ast
 import inspect
 import math
 import re
-from collections.abc import Iterator
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, fields
+from functools import cache
 from numbers import Real
+from types import NoneType, SimpleNamespace, UnionType
 from typing import (
     Annotated,
     Any,
+    Literal,
+    NamedTuple,
     TypeVar,
+    Union,
     dataclass_transform,
     get_args,
     get_origin,
+    get_type_hints,
 )
 
 import numpy as np
@@ -23,6 +30,7 @@ import numpy as np
 from dask_dml.errors import IncompatibleError
 
 T = TypeVar("T")
+_Choice = str | bool | np.bool_ | None
 
 # Numeric parameter types, each annotated with a description of its valid range and a predicate.
 Finite = Annotated[float, "a finite number", math.isfinite]
@@ -42,7 +50,6 @@ _NO_EFFECT = "no effect"
 # scikit-learn uses this string as a placeholder default. We accept it, but do not list it among the
 # valid choices in error messages.
 _SENTINEL_DEFAULT = "deprecated"
-_OR_AUTO = " | Literal['auto']"
 
 
 @dataclass_transform(kw_only_default=True, field_specifiers=(field,))
@@ -164,42 +171,70 @@ def is_unset(value: object) -> bool:
     return isinstance(value, str) and value == "deprecated"
 
 
+class _Domain(NamedTuple):
+    """The values that a parameter may have: one of the ``choices``, or else a valid number."""
+
+    choices: list[object]
+    numbers: str | None  # describes the valid numbers, if there are any
+    is_valid: Callable[[Real], bool] | None
+
+
 def check_parameters(estimator: Any) -> None:
     """Validate an estimator's parameters against their type annotations.
 
-    The annotations are read as strings. Only `bool`, `Literal` and the numeric types defined in
-    this module are checked. Each may be followed by ``| None`` or ``| Literal["deprecated"]``, and
-    a numeric type first by ``| Literal["auto"]``.
+    Checked are unions of `bool`, `None`, literal strings and a numeric type of this module.
     """
-    for parameter in fields(estimator):
-        _check_parameter(estimator, parameter.name, annotation=str(parameter.type))
+    cls: type = type(estimator)
+    for name, (choices, numbers, is_valid) in _list_domains(cls).items():
+        if is_valid is None:
+            check_choice(estimator, name, *choices)
+            continue
+        value = getattr(estimator, name)
+        is_valid_number = isinstance(value, Real) and is_valid(value)
+        if not is_valid_number and not _is_one_of(value, choices):
+            words = [repr(choice) for choice in choices if choice not in (None, _SENTINEL_DEFAULT)]
+            raise wrong_argument(estimator, name, " or ".join([str(numbers), *words]))
 
 
-def _check_parameter(estimator: object, name: str, annotation: str) -> None:
-    """Validate one parameter against the text of its annotation, such as "Positive | None"."""
-    value = getattr(estimator, name)
-    sentinel_suffix = " | Literal['deprecated']"
-    if sentinel_suffix in annotation and is_unset(value):
-        return
-    without_sentinel = annotation.partition(sentinel_suffix)[0]
-    allows_none = " | None" in without_sentinel
-    type_name, allows_auto, _ = without_sentinel.partition(" | None")[0].partition(_OR_AUTO)
+@cache
+def _list_domains(cls: type) -> dict[str, _Domain]:
+    """Return the domains of the parameters that can be checked."""
+    domains = {}
+    for parameter in fields(cls):
+        name = parameter.name
+        owner = next(base for base in cls.__mro__ if name in inspect.get_annotations(base))
+        namespace = getattr(sys.modules.get(owner.__module__), "__dict__", {})
+        annotated = SimpleNamespace(__annotations__={name: parameter.type})
+        # Other types may be known only to a type checker, so each is resolved on its own.
+        with suppress(NameError, TypeError):
+            hint = get_type_hints(annotated, namespace, include_extras=True)[name]
+            if domain := _to_domain(hint):
+                domains[name] = domain
+    return domains
 
-    numeric_type = globals().get(type_name)  # such as `Positive`
-    if type_name == "bool":
-        check_choice(estimator, name, True, False)
-    elif type_name.startswith("Literal["):
-        choices = ast.literal_eval(type_name.removeprefix("Literal"))
-        if allows_none:
-            choices.append(None)
-        check_choice(estimator, name, *choices)
-    elif get_origin(numeric_type) is Annotated:
-        is_auto = isinstance(value, str) and value == "auto"
-        if (allows_none and value is None) or (allows_auto and is_auto):
-            return
-        _, expected, is_valid = get_args(numeric_type)
-        if not (isinstance(value, Real) and is_valid(value)):
-            raise wrong_argument(estimator, name, expected + (" or 'auto'" if allows_auto else ""))
+
+def _to_domain(hint: object) -> _Domain | None:
+    """Return the values of a type, or None if it has others than we can check."""
+    domain = _Domain(choices=[], numbers=None, is_valid=None)
+    is_union = get_origin(hint) in (Union, UnionType)
+    for member in get_args(hint) if is_union else [hint]:
+        origin = get_origin(member)
+        match get_args(member):
+            case () if member is bool:
+                domain.choices.extend([True, False])
+            case () if member is NoneType:
+                domain.choices.append(None)
+            case values if origin is Literal and all(isinstance(v, _Choice) for v in values):
+                domain.choices.extend(values)
+            case (_, str(numbers), is_valid) if origin is Annotated:
+                domain = domain._replace(numbers=numbers, is_valid=is_valid)
+            case _:
+                return None
+    return domain
+
+
+def _is_one_of(value: object, choices: Sequence[object]) -> bool:
+    return isinstance(value, _Choice) and value in choices
 
 
 def wrong_argument(
@@ -213,7 +248,7 @@ def wrong_argument(
 def check_choice(estimator: object, name: str, *choices: object) -> None:
     """Raise IncompatibleError unless the parameter ``name`` is one of ``choices``."""
     value = getattr(estimator, name)
-    if isinstance(value, str | bool | np.bool_ | None) and value in choices:
+    if _is_one_of(value, choices):
         return
     call_prefix = f"{type(estimator).__name__}({name}="
     *others, last = [repr(choice) for choice in choices if choice != _SENTINEL_DEFAULT]

@@ -16,7 +16,7 @@ from dask_dml.errors import IncompatibleError
 
 # Windows' codes for a denied access, a sharing violation and a lock violation.
 _LOCKED_ERRORS = (5, 32, 33)
-LOCK_PAUSES_S = (0.01, 0.03, 0.1, 0.3, 1.0, 3.0)
+_LOCK_PAUSES_S = (0.01, 0.03, 0.1, 0.3, 1.0, 3.0)
 # This matches the user name and password or token in a URL. Azure URLs are excluded because they
 # have the container name in that position.
 _USER = re.compile(r"\b((?!abfs|wasb)[\w+.-]+://)(?:[^/\s]+|[^/@:\s]*:(?!\d+/)[^@\s]+)@")
@@ -91,23 +91,18 @@ def _identify_file(path: Path) -> tuple[int, int] | Path:
     return status.st_dev, status.st_ino
 
 
-def is_locked(error: OSError) -> bool:
-    """Whether Windows has refused to touch a file because another program has it open."""
-    return getattr(error, "winerror", None) in _LOCKED_ERRORS
-
-
-def retry_if_locked(rename: Callable[[Path], object], target: Path) -> None:
-    """Call ``rename(target)``, and wait for a virus scanner or a reader to let go if necessary."""
-    for pause_s in LOCK_PAUSES_S:
+def retry_if_locked(write: Callable[..., object], *args: object) -> None:
+    """Call ``write(*args)``, and wait if Windows reports that another program has the file open."""
+    for pause_s in _LOCK_PAUSES_S:
         try:
-            rename(target)
+            write(*args)
         except OSError as error:
-            if not is_locked(error):
+            if getattr(error, "winerror", None) not in _LOCKED_ERRORS:
                 raise
             time.sleep(pause_s)
         else:
             return
-    rename(target)  # the last try, whose error is raised
+    write(*args)  # the last try, whose error is raised
 
 
 def check_folder(path: str | PathLike[str]) -> None:

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Literal, Self
 
 import dask
+from dask.utils import format_bytes
 
 from dask_dml._utils.resources import free_memory_bytes
 
@@ -73,6 +74,6 @@ def explain_small_workers(limits_bytes: Collection[int]) -> str:
     advised_bytes = max(2 * limit_bytes, MIN_WORKER_BYTES)
     return (
         f"the workers are too small: {len(limits_bytes)} of them died at their memory limit of "
-        f"{limit_bytes / 1e6:.0f} MB. Start workers with "
+        f"{format_bytes(limit_bytes)}. Start workers with "
         f"memory_limit='{advised_bytes / 1e6:.0f} MB' or more each"
     )

@@ -8,6 +8,8 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
+from dask.utils import format_bytes
+
 from dask_dml._distributed.locality import load_into_this_process
 from dask_dml._distributed.tasks import new_run_id
 from dask_dml._engine.checkpoint import StateKeeper
@@ -323,8 +325,8 @@ class _RunBuilder:
 
     def _describe_location(self, executor: Executor) -> str:
         if self._local_copy is not None or self._settings.scope.is_local:
-            megabytes = sum(self.source.block_nbytes) / 1e6
-            return f"in this process, faster than a cluster: {megabytes:.2g} MB"
+            size = format_bytes(int(sum(self.source.block_nbytes)))
+            return f"in this process, faster than a cluster: {size}"
         if self.source.columns.is_owned and get_site() is not None:
             return "at the sites of a study"
         return "in this process" if isinstance(executor, LocalExecutor) else "on a cluster"

@@ -9,6 +9,7 @@ from functools import cached_property, partial
 from typing import Any
 
 import numpy as np
+from dask.utils import format_bytes
 from numpy.typing import NDArray
 
 from dask_dml import _kernels
@@ -493,7 +494,7 @@ class BoostingSolver(EnsembleSolver):
         wanted_bytes = self._dtype.itemsize * math.prod(shape)
         if wanted_bytes > _SMALL_POOL_BYTES and wanted_bytes > reclaim_memory(wanted_bytes):
             raise IncompatibleError(
-                f"the trees need {wanted_bytes / 1e9:.3g} GB for their histograms, which "
+                f"the trees need {format_bytes(wanted_bytes)} for their histograms, which "
                 "exceeds the free memory: lower max_leaf_nodes or max_bins, or use fewer "
                 "features"
             )

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from dask_dml._partitions.collections.raw_columns import RawColumns
 from dask_dml._storage.parties.ownership import Slicing
 from dask_dml._utils.objects import without_keys
+from dask_dml.ensemble._predictor import Trees
 from dask_dml.errors import IncompatibleError
 
 
@@ -29,26 +32,24 @@ class TreeSlicing(Slicing):
             )
         features = model["party_features"][list(ownership.columns).index(owner)]
         bins = model["bins"]
-        trees = model["trees"]
+        trees = Trees(**model["trees"])
         is_own_feature = np.isin(bins["columns"], features)
         is_own_edge = np.repeat(is_own_feature, np.diff(bins["starts"]))
-        is_own_node = is_own_feature[trees["columns"]]
-        starts, nodes = np.unique(trees["rules"].astype(np.int64), return_index=True)
-        is_own_word = np.repeat(is_own_node[nodes], np.diff(starts, append=len(trees["words"])))
+        own_splits = _keep_splits(trees, is_own_feature)
         names = model["feature_names"]
         own = {
             "own_features": features,
             "feature_names": None if names is None else [names[j] for j in features],
             "categories": {j: each for j, each in model["categories"].items() if j in features},
             "own_edges": np.where(is_own_edge, bins["edges"], 0.0),
-            "own_columns": trees["columns"] * is_own_node,
-            "own_words": trees["words"] * is_own_word,
+            "own_columns": own_splits.columns,
+            "own_words": own_splits.words,
         }
         if (raw := model.get("raw_columns")) is not None:
             own["raw_columns"] = raw.select([raw.names[j] for j in features])
         if owner == ownership.target:
             own["bins"] = without_keys(bins, ["edges"])
-            own["trees"] = without_keys(trees, ["columns", "words"])
+            own["trees"] = without_keys(model["trees"], ["columns", "words"])
         return own
 
     @staticmethod
@@ -73,3 +74,12 @@ class TreeSlicing(Slicing):
             columns = RawColumns.side_by_side([part["raw_columns"] for part in parts])
             joined["raw_columns"] = columns.with_codes()
         return joined
+
+
+def _keep_splits(trees: Trees, is_kept_feature: NDArray[np.bool_]) -> Trees:
+    """Return the trees with zeros for the column and the bitset of each split on other features."""
+    is_kept_node = is_kept_feature[trees.columns]
+    bitset_starts, nodes = np.unique(trees.rules.astype(np.int64), return_index=True)
+    bitset_lengths = np.diff(bitset_starts, append=len(trees.words))
+    is_kept_word = np.repeat(is_kept_node[nodes], bitset_lengths)
+    return replace(trees, columns=trees.columns * is_kept_node, words=trees.words * is_kept_word)

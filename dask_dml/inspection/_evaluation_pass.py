@@ -15,7 +15,7 @@ from copy import copy
 from dataclasses import dataclass, replace
 from datetime import UTC
 from functools import partial
-from operator import call, getitem
+from operator import call
 from typing import Any, NamedTuple, TypeVar, cast
 
 import numpy as np
@@ -34,16 +34,11 @@ from dask_dml._partitions.collections.conversion import as_standard, lazy_arrays
 from dask_dml._partitions.collections.dask_arrays import align_row_chunks, known_lengths
 from dask_dml._partitions.collections.dask_frames import open_blocks, unchanged
 from dask_dml._partitions.values.dates import name_zone
-from dask_dml._partitions.values.dtypes import (
-    NUMBER,
-    TIME,
-    kind_of,
-    plain_values,
-    read_floats,
-    read_times,
-    type_of,
-)
+from dask_dml._partitions.values.dtypes import NUMBER, TIME, kind_of, type_of
+from dask_dml._partitions.values.floats import read_floats
 from dask_dml._partitions.values.names import default_names
+from dask_dml._partitions.values.plain_values import plain_values
+from dask_dml._partitions.values.times import read_times
 from dask_dml._tables.encoding.category_codes import as_table
 from dask_dml._tables.encoding.encoders import NamedBlock, NumberEncoder, TimeEncoder
 from dask_dml._utils.arrays import take_optional
@@ -170,6 +165,13 @@ class EvaluationSample(NamedTuple):
     strata: Sequence[tuple[pd.DataFrame, NDArray[Any], int]] = ()
 
 
+class _Outcome(NamedTuple):
+    """The result for one part of the test set."""
+
+    rows: ScoredSamples | None  # None if all of them were excluded
+    summary: dict[str, Any]  # can be added to those of other parts
+
+
 class EvaluationData(NamedTuple):
     """The results of `analyze_predictions`, and a sample of the rows for feature importance."""
 
@@ -218,11 +220,6 @@ class _RankedRows(SizedByAttributes):
         )
 
 
-# What `_test_part` returns for one part of the test set: its scored rows (None if all of them were
-# excluded), and a summary that can be added to those of other parts.
-_Outcome = tuple[ScoredSamples | None, dict[str, Any]]
-
-
 def run_test_pass(
     model: BaseEstimator,
     X: object,
@@ -247,15 +244,14 @@ def run_test_pass(
         # Parties hold different columns, which must stay with them. Only the model's outputs are
         # collected, without any sums by category or sample of rows.
         scored = score_rows(model, opened.dataset, y, sample_weight)
-        outcomes = [(scored, {"missing": 0, "unknown": {}})]
+        outcomes = [_Outcome(scored, summary={"missing": 0, "unknown": {}})]
         weight = scored.sample_weight
     else:
         target, weight = opened.target_and_weight(model)
         check_whole_frame(model, opened.X)
         plan, outcomes = _map_parts(test_part, opened, target, weight)
-    # Each outcome is a pair: the scored rows of one part, and its summary.
-    blocks = plan.map(getitem, outcomes, 0)
-    summary = plan.sum(plan.map(getitem, outcomes, 1))
+    blocks = plan.map(getattr, outcomes, "rows")
+    summary = plan.sum(plan.map(getattr, outcomes, "summary"))
     overview = plan.call(unwrap_tables, summary)
     results = analyze_predictions(
         plan, blocks, outputs=steps.outputs, overview=overview, target=target_name or "y"
@@ -376,12 +372,12 @@ def _test_part(
     """
     X, scored, summary = score_part(X, y, weight, steps=steps, names=names)
     if scored is None:
-        return None, summary
+        return _Outcome(None, summary)
     y = scored.y
 
     table = to_table(X, names) if has_one_target(scored, steps.outputs) else None
     if table is None:
-        return scored, summary
+        return _Outcome(scored, summary)
 
     terms = compute_terms(scored, steps.outputs)
     summary["uncompared"] = len(y) - int(terms["rows"].sum())
@@ -407,7 +403,7 @@ def _test_part(
             summary["strata"][label] = draw(
                 np.flatnonzero(y == label), SHUFFLED_ROWS // len(classes)
             )
-    return scored, summary
+    return _Outcome(scored, summary)
 
 
 def _draw_searched_rows(

@@ -12,7 +12,8 @@ import pandas as pd
 import scipy.sparse
 from numpy.typing import NDArray
 
-from dask_dml._partitions.values.dtypes import category_name, factorize
+from dask_dml._partitions.values.category_names import category_name
+from dask_dml._partitions.values.factorized import factorize
 from dask_dml._partitions.values.parse_warnings import MIN_NAMED_ROWS
 from dask_dml._utils.typing import Array
 

@@ -21,7 +21,8 @@ from sklearn.utils.validation import has_fit_parameter
 from dask_dml._compat.sklearn import safe_indexing
 from dask_dml._inputs.encoded_features import list_steps_means
 from dask_dml._monitoring.stages import report_stage
-from dask_dml._partitions.values.dtypes import category_name, factorize
+from dask_dml._partitions.values.category_names import category_name
+from dask_dml._partitions.values.factorized import factorize
 from dask_dml._partitions.values.parse_warnings import MIN_NAMED_ROWS
 from dask_dml._utils.arrays import locate_largest
 from dask_dml._utils.typing import Array

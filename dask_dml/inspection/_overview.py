@@ -19,7 +19,7 @@ from dask_dml._html.formats import (
     shorten_names,
 )
 from dask_dml._numerics.matrix.statistics import ColumnStatistics
-from dask_dml._partitions.values.dtypes import read_floats
+from dask_dml._partitions.values.floats import read_floats
 from dask_dml._utils.objects import shorten_reprs, shorten_text
 from dask_dml._utils.typing import Array
 from dask_dml.inspection._raw_columns import RawColumn

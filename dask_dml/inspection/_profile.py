@@ -461,8 +461,11 @@ def _list_columns(
     matrix: Any = None
     if features.sample is not None:
         parts = features.sample.parts
-        is_dense = all(isinstance(part, np.ndarray) for part in parts)
-        matrix = np.hstack(parts) if is_dense else scipy.sparse.hstack([*map(as_csr, parts)], "csc")
+        dense_parts = [part for part in parts if isinstance(part, np.ndarray)]
+        if len(dense_parts) == len(parts):
+            matrix = np.hstack(dense_parts)
+        else:
+            matrix = scipy.sparse.hstack([*map(as_csr, parts)], "csc")
     category_counts = _count_categories(features, stored)
     spans = replace(stored, names=stored.names[:_MAX_DESCRIBED]).locate_features()
     columns = []

@@ -13,17 +13,14 @@ import pandas as pd
 from dask_dml._inputs.containers import Table
 from dask_dml._numerics.matrix.statistics import ColumnStatistics
 from dask_dml._partitions.collections.conversion import column_names
+from dask_dml._partitions.values.category_names import category_name, plain_name
 from dask_dml._partitions.values.dates import as_days
-from dask_dml._partitions.values.dtypes import (
-    ANY_FORM,
-    category_name,
-    factorize,
-    plain_column,
-    plain_name,
-    read_floats,
-    read_times,
-)
+from dask_dml._partitions.values.dtypes import ANY_FORM
+from dask_dml._partitions.values.factorized import factorize
+from dask_dml._partitions.values.floats import read_floats
 from dask_dml._partitions.values.parse_text import ISO, guess_number_format
+from dask_dml._partitions.values.plain_values import plain_column
+from dask_dml._partitions.values.times import read_times
 from dask_dml._tables.encoding.encoders import (
     WEEKDAYS,
     CategoryEncoder,

@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any, ClassVar, NamedTuple, Self
 
 import numpy as np
+from dask.utils import format_bytes
 from numpy.typing import DTypeLike
 from sklearn.base import ClassifierMixin, RegressorMixin
 from sklearn.exceptions import ConvergenceWarning
@@ -379,8 +380,9 @@ class LinearEstimator(RunParameters, FittedLinearModel):
             if nbytes > limit_bytes:
                 raise IncompatibleError(
                     f"{type(self).__name__} with {n_outputs:,} x {n_features:,} coefficients needs "
-                    f"{nbytes / 1e9:,.1f} GB of memory in {process}, which has "
-                    f"{limit_bytes / 1e9:,.1f} GB: use fewer features or classes, or more memory"
+                    f"{format_bytes(nbytes)} of memory in {process}, which has "
+                    f"{format_bytes(int(limit_bytes))}: use fewer features or classes, or more "
+                    "memory"
                 )
 
     def _choose_sample_fraction(self, source: Source) -> float:

@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 import scipy.sparse
+from dask.utils import format_bytes
 
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.query import Query, Step
@@ -514,9 +515,9 @@ class LassoCV(CrossValidated, LinearRegressor):
         if nbytes > _MAX_GRAM_BYTES:
             raise IncompatibleError(
                 f"{name} stores a Gram matrix per fold, and {n_columns} columns and {n_folds} "
-                f"folds need {nbytes / 1e9:.3g} GB, more than {_MAX_GRAM_BYTES / 1e9:.3g} GB: use "
-                f"scikit-learn's GridSearchCV on {name.removesuffix('CV')}, which forms the Gram "
-                "matrix for only a few columns"
+                f"folds need {format_bytes(nbytes)}, more than {format_bytes(_MAX_GRAM_BYTES)}: "
+                f"use scikit-learn's GridSearchCV on {name.removesuffix('CV')}, which forms the "
+                "Gram matrix for only a few columns"
             )
 
     def _set_path(self, path: PathState) -> None:

@@ -18,11 +18,10 @@ from dask_dml._partitions.collections.dask_frames import as_predictions
 from dask_dml._partitions.values.targets import TargetKind
 from dask_dml._runtime.supervision import supervised
 from dask_dml._utils.arrays import squeeze_outputs
-from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.objects import shorten_reprs
 from dask_dml.core._estimator import Estimator
 from dask_dml.core._scoring import score_predictions
-from dask_dml.errors import DataWarning, IncompatibleError
+from dask_dml.errors import IncompatibleError
 from dask_dml.linear_model._block_predictions import (
     Finish,
     LinearSum,
@@ -175,26 +174,10 @@ class FittedLinearModel(Estimator):
                 "OneHotEncoder, or TableVectorizer(high_cardinality='one-hot', max_categories=...) "
                 "with room for all categories, or drop those columns"
             )
-        summary = compute_inference_summary(
+        return compute_inference_summary(
             name,
             likelihood,
             columns=self._feature_schema.display_names,
             classes=getattr(self, "classes_", None),
             level=level,
         )
-        self._warn_of_blank_reference(summary)
-        return summary
-
-    def _warn_of_blank_reference(self, summary: Summary) -> None:
-        """Notice the blanks of a store of version 0.1, which are rows without any category."""
-        columns = self._raw_columns
-        if columns is None or not self.fit_intercept:
-            return
-        slopes = summary.coefficients["estimate"].to_numpy()[1:]  # those of the first equation
-        for name, span in columns.locate_features().items():
-            if columns.encoded.get(name) and np.isfinite(slopes[span]).all():
-                warn_at_call_site(
-                    f"the rows in which {name!r} is missing are its reference group, since their "
-                    "store is from an earlier version of dask_dml: ingest the table again",
-                    DataWarning,
-                )

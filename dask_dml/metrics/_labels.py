@@ -10,7 +10,7 @@ import pandas as pd
 from numpy.typing import NDArray
 
 from dask_dml._partitions.blocks.parties.access import are_amounts
-from dask_dml._partitions.values.dtypes import category_name
+from dask_dml._partitions.values.category_names import category_name
 from dask_dml._utils.objects import shorten_reprs
 from dask_dml.errors import DataError
 

@@ -41,7 +41,7 @@ from dask_dml._partitions.collections.conversion import (
 from dask_dml._partitions.collections.coordinates import check_same_coordinates, check_same_rows
 from dask_dml._partitions.collections.dask_arrays import is_federated, known_lengths
 from dask_dml._partitions.collections.row_order import check_row_order
-from dask_dml._partitions.values.dtypes import plain_values
+from dask_dml._partitions.values.plain_values import plain_values
 from dask_dml._utils.batches import (
     batch_slices,
     chunk_edges,

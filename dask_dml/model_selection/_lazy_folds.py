@@ -18,7 +18,7 @@ from dask_dml._inputs.containers import container_of
 from dask_dml._partitions.collections.conversion import open_single_target, refuse_missing
 from dask_dml._partitions.collections.indexing import measure_row_chunks, open_column
 from dask_dml._partitions.collections.selection import Cells, Split
-from dask_dml._partitions.values.dtypes import plain_values
+from dask_dml._partitions.values.plain_values import plain_values
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml.errors import DataError
 from dask_dml.linear_model._objective.folds import (

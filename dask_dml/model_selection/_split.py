@@ -51,7 +51,7 @@ from dask_dml._partitions.collections.indexing import (
 )
 from dask_dml._partitions.collections.row_order import check_row_order
 from dask_dml._partitions.collections.selection import RowSet, order_by_code
-from dask_dml._partitions.values.dtypes import SortKey
+from dask_dml._partitions.values.sort_keys import SortKey
 from dask_dml._runtime.study import require_seed
 from dask_dml._storage.parties.federated_dataset import PartyColumn
 from dask_dml._utils.dask_ml_names import accepts_dask_ml_arguments

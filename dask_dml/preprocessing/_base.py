@@ -76,7 +76,8 @@ from dask_dml._numerics.matrix.operations import as_csr, as_dense
 from dask_dml._partitions.collections.base_dataset import BaseDataset
 from dask_dml._partitions.collections.conversion import unwrap_if_array
 from dask_dml._partitions.collections.coordinates import read_coordinates
-from dask_dml._partitions.values.dtypes import check_numeric, float_type, plain_decimals, type_of
+from dask_dml._partitions.values.dtypes import float_type, type_of
+from dask_dml._partitions.values.plain_values import check_numeric, plain_decimals
 from dask_dml._storage.models.persistence import SavedWhole
 from dask_dml._tables.encoding.summaries import TableSummary
 from dask_dml._tables.encoding.summarize import Summarizer

@@ -36,7 +36,8 @@ from dask_dml._partitions.values.distinct_values import (
     factorize_values,
     pack_values,
 )
-from dask_dml._partitions.values.dtypes import as_pandas, has_known_categories
+from dask_dml._partitions.values.dtypes import has_known_categories
+from dask_dml._partitions.values.plain_values import as_pandas
 from dask_dml._storage.models.persistence import SavedWhole
 from dask_dml._tables.encoding.category_codes import warn_of_temporal_categories
 from dask_dml.errors import DataError

@@ -19,7 +19,8 @@ from dask_dml._numerics.matrix.categorical import NO_CATEGORY, CategoricalBlock
 from dask_dml._numerics.matrix.operations import as_dense
 from dask_dml._partitions.collections.dask_frames import compose_converters
 from dask_dml._partitions.values.category_keys import ABSENT
-from dask_dml._partitions.values.dtypes import as_pandas, category_name
+from dask_dml._partitions.values.category_names import category_name
+from dask_dml._partitions.values.plain_values import as_pandas
 from dask_dml._tables.encoding.category_codes import warn_of_temporal_categories
 from dask_dml._tables.encoding.encoders import NamedBlock
 from dask_dml._tables.encoding.summaries import MAX_COUNTED_CATEGORIES

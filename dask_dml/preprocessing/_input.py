@@ -12,6 +12,7 @@ from typing import Any, TypeGuard, cast
 import dask.array as da
 import numpy as np
 import pandas as pd
+from dask.utils import format_bytes
 from numpy.typing import NDArray
 from scipy.sparse import issparse
 from sklearn.base import BaseEstimator
@@ -189,7 +190,7 @@ def _check_dense_blocks_fit(step: BaseEstimator, rows: Rows) -> None:
     if _DENSE_COPIES * nbytes > max(budgets, default=math.inf):
         raise IncompatibleError(
             f"{type(step).__name__} needs dense rows, but gets {X.shape[1]:,} sparse features, of "
-            f"which {n_rows:,} rows would take {nbytes / 1e9:.3g} GB: apply it only to the "
+            f"which {n_rows:,} rows would take {format_bytes(nbytes)}: apply it only to the "
             "numbers, with select([...]) of a dataset or in a branch of a ColumnTransformer "
             "before the encoding, or use smaller blocks"
         )

@@ -103,6 +103,11 @@ def _convert_numbers(
     dtype: DTypeLike,
     X: BlockMatrix,
 ) -> BlockMatrix:
+    """Convert the numbers of a block, and keep its last ``n_one_hot`` columns as they are.
+
+    X has the shape (n, n_numbers + n_one_hot), and the result (n, n_converted + n_one_hot). Codes
+    stay codes, and sparse rows stay sparse.
+    """
     n_rows, n_features = X.shape
     n_numbers = n_features - n_one_hot
     numbers = np.empty((n_rows, n_converted), dtype)

@@ -50,14 +50,17 @@ from dask_dml._partitions.collections.dask_arrays import (
     with_whole_samples,
 )
 from dask_dml._partitions.collections.dask_frames import get_dataset, get_lengths, get_meta
-from dask_dml._partitions.values.dtypes import CATEGORY, are_named_rows, kind_of
+from dask_dml._partitions.values.dtypes import CATEGORY, kind_of
 from dask_dml._partitions.values.names import default_names
 from dask_dml._partitions.values.notation import get_decimals, get_notations
 from dask_dml._partitions.values.origins import format_origins, mark_as_new
 from dask_dml._partitions.values.parse_text import ISO
 from dask_dml._partitions.values.parse_warnings import warn_of_columns
+from dask_dml._partitions.values.plain_values import are_named_rows
 from dask_dml._storage.models.persistence import SavedWhole
 from dask_dml._tables.encoding.added_means import add_means, may_add_means
+from dask_dml._tables.encoding.batch_check import BatchCheck, is_partial, reconcile
+from dask_dml._tables.encoding.checked_encoding import check_partitions
 from dask_dml._tables.encoding.cross_fitting import (
     choose_folds,
     cross_fit,
@@ -88,13 +91,7 @@ from dask_dml._tables.encoding.folds import (
 )
 from dask_dml._tables.encoding.high_cardinality import TargetMeans
 from dask_dml._tables.encoding.interactions import choose_pairs
-from dask_dml._tables.encoding.schema import (
-    BatchCheck,
-    check_partitions,
-    is_partial,
-    learn_schema,
-    reconcile,
-)
+from dask_dml._tables.encoding.schema import learn_schema
 from dask_dml._tables.encoding.select_encoder import (
     CATEGORY_KINDS,
     DATE_KINDS,
@@ -663,7 +660,8 @@ class TableVectorizer(FitsNearWorkers, SavedWhole, RowTransformer, BaseEstimator
             )
         if summary.sampled_rows is not None:
             min_frequency = self._make_encoder_options(summary.n_rows).min_frequency
-            pairs = choose_pairs(self._encoder, summary.sampled_rows, min_frequency)
+            y = summary.sampled_rows.index
+            pairs = choose_pairs(self._encoder, summary.sampled_rows, y, min_frequency)
             self._set_choices(self._choices, pairs)
 
     @property

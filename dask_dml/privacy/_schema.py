@@ -21,12 +21,8 @@ import numpy as np
 import pandas as pd
 from numpy.typing import DTypeLike, NDArray
 
-from dask_dml._partitions.values.dtypes import (
-    category_name,
-    is_missing_value,
-    plain_name,
-    value_type,
-)
+from dask_dml._partitions.values.category_names import category_name, plain_name
+from dask_dml._partitions.values.dtypes import is_missing_value, value_type
 from dask_dml._partitions.values.parse_text import (
     BOOLEANS,
     FALSE,

@@ -64,7 +64,7 @@ def test_columns_stay_apart_for_a_method_that_works_on_them(monkeypatch):
 
 
 def test_rows_too_large_for_a_worker_are_an_error_that_says_what_works():
-    with pytest.raises(IncompatibleError, match=r"4 GB and a worker has 2 GB.*repartition"):
+    with pytest.raises(IncompatibleError, match=r"3.73 GiB and .* 1.86 GiB.*repartition"):
         arrange(WIDE, Fleet(2, 2e9), "Ridge(solver='newton')")
 
 

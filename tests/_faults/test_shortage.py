@@ -40,8 +40,8 @@ def test_paused_workers_are_reported_with_the_memory_limit_they_need():
     assert missing is not None
     assert missing.kind in KINDS
     assert "all 2 workers" in missing.reason
-    assert "300 MB of 200 MB" in missing.reason
-    assert "memory_limit='800 MB'" in missing.advice
+    assert "286.10 MiB of 190.73 MiB" in missing.reason
+    assert "memory_limit='762.94 MiB'" in missing.advice
 
 
 def test_datasets_wait_for_workers_as_long_as_fits():

@@ -167,5 +167,5 @@ def test_a_gap_that_only_a_hessian_could_bound_is_reported_as_unknown(field):
     ids=str,
 )
 def test_a_solver_that_needs_such_a_hessian_refuses(model, field):
-    with pytest.raises(IncompatibleError, match=r"3,101 x 3,101.*has 0.1 GB.*PCA"):
+    with pytest.raises(IncompatibleError, match=r"3,101 x 3,101.*has 95.37 MiB.*PCA"):
         clone(model).fit(*field)

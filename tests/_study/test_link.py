@@ -120,16 +120,6 @@ def test_a_site_that_is_started_twice_is_told_so_and_disturbs_nobody():
         assert [run.result() for run in runs] == [EXPECTED] * 3
 
 
-def test_a_site_of_the_previous_version_is_named():
-    def as_before(subject, packet):
-        return [b"G" + packet[1:] if packet.startswith(b"H") and subject in from_west else packet]
-
-    links = make_links(["north", "west"], timeout_s=0.5)
-    from_west = links["north"]._peers
-    error = run_links(talk, links, forward=as_before)["north"]
-    assert "'west' runs an earlier version of dask_dml: install the same" in str(error)
-
-
 def test_a_site_that_dies_is_named():
     def talk_or_die(link):
         link.exchange(b"", 0)

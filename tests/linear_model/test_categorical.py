@@ -207,11 +207,6 @@ def test_a_damaged_chunk_of_codes_is_named(frame, tmp_path):
         LogisticRegression().fit(tmp_path / "d.zarr")
 
 
-def test_a_column_is_not_given_under_both_names(frame, tmp_path):
-    with pytest.raises(IngestError, match="in categorical and one_hot"):
-        ingested(frame, tmp_path / "d.zarr", "late", frame, one_hot=["month"])
-
-
 @pytest.mark.slow
 def test_dask_frames_have_the_same_codes(frame, tmp_path):
     lazy = ingested(dd.from_pandas(frame, npartitions=2), tmp_path / "a.zarr", "late", frame)

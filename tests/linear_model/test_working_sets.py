@@ -210,5 +210,5 @@ def test_an_error_names_the_column_as_the_user_counts_it(model):
 @each_model
 def test_a_model_beyond_the_memory_is_refused_with_its_size(model):
     X = scipy.sparse.csr_array((np.ones(4), np.arange(4), np.arange(5)), (4, 2**40))
-    with pytest.raises(IncompatibleError, match=r"needs 8,796\.1 GB of memory in the driver"):
+    with pytest.raises(IncompatibleError, match=r"needs 8\.00 TiB of memory in the driver"):
         clone(model).fit(X, [0, 1, 0, 1])

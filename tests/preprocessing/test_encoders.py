@@ -121,7 +121,7 @@ def test_ids_are_refused_with_the_remedy():
 
 def test_one_hot_features_that_no_worker_can_expand_are_refused():
     customers = pd.DataFrame({"customer": np.arange(1_000_000) % 40_000})
-    with pytest.raises(IncompatibleError, match=r"40,000 sparse features.* 320 GB"):
+    with pytest.raises(IncompatibleError, match=r"40,000 sparse features.* 298.02 GiB"):
         make_pipeline(OneHotEncoder(), SplineTransformer(sparse_output=True)).fit(
             dd.from_pandas(customers, 1)
         )

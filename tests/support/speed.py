@@ -10,12 +10,10 @@ import gc
 import time
 from collections import Counter
 
-import numpy as np
 import pytest
 
-# An unmarked test should take about a second. The limits leave room for a slow and busy machine.
+# An unmarked test should take about a second. Wall time would depend on how busy the machine is.
 MAX_CPU_S = 15.0
-MAX_WALL_S = 45.0
 # Python 3.11 collects garbage after every 700 new objects. Imports make millions.
 OBJECTS_PER_COLLECTION = 50_000
 
@@ -48,28 +46,22 @@ def pytest_collection_modifyitems(items):
     items.sort(key=rank)
 
 
-START = pytest.StashKey[tuple[float, float]]()
-
-
-def read_clocks() -> tuple[float, float]:
-    """Return this process's CPU time and the wall time."""
-    return time.process_time(), time.perf_counter()
+START_CPU_S = pytest.StashKey[float]()
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item):
-    item.stash[START] = read_clocks()  # a test's fixtures count too
+    item.stash[START_CPU_S] = time.process_time()  # a test's fixtures count too
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call(item):
     result = yield
-    cpu_s, wall_s = np.subtract(read_clocks(), item.stash[START])
-    if (cpu_s > MAX_CPU_S or wall_s > MAX_WALL_S) and not item.get_closest_marker("slow"):
+    cpu_s = time.process_time() - item.stash[START_CPU_S]
+    if cpu_s > MAX_CPU_S and not item.get_closest_marker("slow"):
         pytest.fail(
-            f"this test took {wall_s:.0f} s ({cpu_s:.0f} s of CPU), and the limits are "
-            f"{MAX_WALL_S:.0f} s and {MAX_CPU_S:.0f} s: make it faster, or mark it with "
-            "@pytest.mark.slow",
+            f"this test took {cpu_s:.0f} s of CPU, and the limit is {MAX_CPU_S:.0f} s: make it "
+            "faster, or mark it with @pytest.mark.slow",
             pytrace=False,
         )
     return result

@@ -7,6 +7,7 @@ import time
 from dataclasses import dataclass
 
 from dask.typing import Key
+from dask.utils import format_bytes
 from distributed import Scheduler, Status
 
 from dask_dml._faults.recovery.graphs import GraphRecovery, can_recompute_data
@@ -103,7 +104,7 @@ class HaltedWorkers:
 
     async def _restart_for_leak(self, watched: WatchedWorker, evidence: str) -> None:
         worker = watched.state
-        evidence += f", with {worker.memory.unmanaged / 1e6:.0f} MB that Dask cannot spill"
+        evidence += f", with {format_bytes(worker.memory.unmanaged)} that Dask cannot spill"
         self._finished = self._finished or set()
         try:
             if self.scheduler.running or can_recompute_data(worker.has_what, worker):

@@ -37,6 +37,8 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import chain, combinations, count
 
+from dask.utils import format_bytes
+
 from dask_dml._faults.policy import FaultPolicy
 from dask_dml._faults.recovery.poison import REST_S, Death, PoisonJudge
 from dask_dml._utils.objects import shorten_list, without_keys
@@ -473,7 +475,7 @@ class RoundRecovery:
         if limit_bytes := self._out_of_memory.get(workers[-1]):
             if not self._finished_by_worker:  # No other block has fared better.
                 return self._blame_workers()
-            reason += f": the last worker died at its memory limit of {limit_bytes / 1e6:.0f} MB"
+            reason += f": the last worker died at its memory limit of {format_bytes(limit_bytes)}"
         return Stop("poison-block", shard.blocks, workers, reason)
 
     def _list_memory_deaths(self) -> list[Death]:

@@ -54,9 +54,8 @@ struct LazyModel {
     double scale_sum = 0.0;
 
     View<double, 2> l1_due;  // the L1 penalty that each coefficient was due before the first step
-    // The last column holds what the steps have added to that, and the others the signed amount
-    // that each coefficient has received.
-    View<double, 2> l1_applied;
+    double l1_added = 0.0;   // what the steps have added to that
+    View<double, 2> l1_applied;  // the signed amount that each coefficient has received
 
     View<double, 2> velocity;
 
@@ -78,7 +77,7 @@ struct LazyModel {
     // Apply the L1 penalty that column j has accumulated since a row last touched it.
     ALWAYS_INLINE void penalize(Index j) const {
         for (Index k = 0; k < n_outputs(); k++) {
-            const double due = l1_due(k, j) + l1_applied(k, n_columns());
+            const double due = l1_due(k, j) + l1_added;
             const double old = theta(k, j);
             double penalized = old;
             if (old > 0.0) {
@@ -133,7 +132,10 @@ struct LazyModel {
 };
 
 void penalize_all(LazyModel model) {
-    for (Index j = 0; model.has_l1() && j < model.n_columns(); j++) {
+    if (!model.has_l1()) {
+        return;
+    }
+    for (Index j = 0; j < model.n_columns(); j++) {
         model.penalize(j);
     }
 }
@@ -191,7 +193,7 @@ void close_state(LazyModel model) {
             model.theta(k, j) -= model.l1_applied(k, j);
         }
         for (double& due : model.l1_due[k]) {
-            due += model.l1_applied(k, n_columns);
+            due += model.l1_added;
         }
     }
 }
@@ -247,8 +249,10 @@ void run_steps(
         for (Index at = start; at < stop; at++) {
             prefetch_visits(X, order, at);
             const auto row = get_row(X, order[at]);
-            for (Index entry = 0; model.has_l1() && entry < row.size(); entry++) {
-                model.penalize(row.column(entry));
+            if (model.has_l1()) {
+                for (Index entry = 0; entry < row.size(); entry++) {
+                    model.penalize(row.column(entry));
+                }
             }
             for (Index k = 0; k < n_outputs; k++) {
                 const double score = model.score(row, k);
@@ -295,14 +299,14 @@ void run_steps(
         if (model.has_momentum()) {
             model.add_velocity();
         }
-        for (Index k = 0; !rule.has_intercept && k < n_outputs; k++) {
-            model.theta(k, n_columns) = 0.0;
+        if (!rule.has_intercept) {
+            for (Index k = 0; k < n_outputs; k++) {
+                model.theta(k, n_columns) = 0.0;
+            }
         }
 
         // 4. Record what the L1 penalty and the average are due.
-        for (Index k = 0; model.has_l1() && k < n_outputs; k++) {
-            model.l1_applied(k, n_columns) += rule.absolute * penalty_eta;
-        }
+        model.l1_added += rule.absolute * penalty_eta;
         // This step stands for `pace` global steps, of which those from `average_from` on count.
         const double n_averaged = std::min(pace, clock + pace - rule.average_from);
         if (model.is_averaged() && n_averaged > 0.0) {

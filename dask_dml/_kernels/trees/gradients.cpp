@@ -93,6 +93,15 @@ void add_losses(View<const double> losses, View<double> weights, Subset subset, 
     sums.loss[subset] += sum(weights);
 }
 
+// The two forms of one tree's row of contributions. The second overwrites the first.
+struct ContributionRow {
+    View<float> derivatives;  // interleaved gradients and hessians
+    View<int32_t> packed;     // one integer for each sample
+
+    explicit ContributionRow(View<int32_t> row)
+        : derivatives(row.reinterpret<float>()), packed(row.slice(0, row.size() / 2)) {}
+};
+
 // Interleave one tree's weighted gradients and hessians.
 void write_weighted(
     Derivatives derivatives, Index tree, View<const double> weights, View<float> out
@@ -119,7 +128,8 @@ void add_derivatives(
     }
     select_weights(store.weight, store.is_drawn, true, start, scratch);
     for (Index tree = 0; tree < store.n_trees(); tree++) {
-        const auto out = store.contributions[tree].reinterpret<float>().slice(2 * start, 2 * stop);
+        const ContributionRow row(store.contributions[tree]);
+        const View<float> out = row.derivatives.slice(2 * start, 2 * stop);
         write_weighted(derivatives, tree, scratch, out);
         add_statistics(out, tree, store.sums.gradient_stats);
     }
@@ -146,8 +156,9 @@ void copy_as_floats(View<const T> items, Index start, View<double> out) {
     }
 }
 
-// Count the exponents of interleaved gradients and hessians, given the bits of their floats.
-void count_exponents(View<const int32_t> bits, View<int64_t, 2> counts) {
+// Count the exponents of interleaved gradients and hessians.
+void count_exponents(View<float> derivatives, View<int64_t, 2> counts) {
+    const View<int32_t> bits = derivatives.reinterpret<int32_t>();
     require_shape("counts", counts, {2, N_EXPONENTS});
     // Neighbors often have the same exponent. With a table each, they do not wait for each other.
     constexpr Index n_tables = 8;
@@ -310,7 +321,7 @@ void summarize_gradients(const GradientStore& store) {
         const size_t n_bytes = magnitudes.size() * sizeof(int64_t);
         std::memcpy(magnitudes.bytes(), store.fixed_magnitudes->bytes(), n_bytes);
     } else {
-        count_exponents(store.contributions[0], magnitudes);
+        count_exponents(ContributionRow(store.contributions[0]).derivatives, magnitudes);
     }
     for (const Index row : {MAX_GRADIENT, MAX_HESSIAN}) {
         for (double& largest : store.sums.gradient_stats[row]) {
@@ -325,16 +336,16 @@ void quantize_gradients(
     std::array<uint64_t, TILE_VALUES> draws;
     std::array<float, 2 * TILE_VALUES> derivatives;  // a copy, since the results overwrite them
     for (Index tree = 0; tree < contributions.shape(0); tree++) {
-        const View<int32_t> packed = contributions[tree];
+        const ContributionRow row(contributions[tree]);
         const GradientScale scale = get_scale(scales, tree);
         if (!scale.is_packed()) {
             continue;
         }
         const uint64_t first_seed = mix_bits(seed + tree) + first;
         const int hessian_width = scale.hessian_width();
-        for (Index start = 0; start < packed.size() / 2; start += TILE_VALUES) {
-            const Index n = std::min(TILE_VALUES, packed.size() / 2 - start);
-            std::memcpy(derivatives.data(), &packed[2 * start], 2 * n * sizeof(float));
+        for (Index start = 0; start < row.packed.size(); start += TILE_VALUES) {
+            const Index n = std::min(TILE_VALUES, row.packed.size() - start);
+            std::memcpy(derivatives.data(), &row.derivatives[2 * start], 2 * n * sizeof(float));
             for (Index i = 0; i < n; i++) {
                 uint64_t draw = mix_bits(first_seed + start + i);
                 asm("" : "+r"(draw));  // Vectors multiply 64-bit integers slowly, so avoid them.
@@ -348,7 +359,7 @@ void quantize_gradients(
                     floor_to_bits(derivatives[2 * i] * scale.gradient + gradient_noise);
                 const uint32_t hessian =
                     floor_to_bits(derivatives[2 * i + 1] * scale.hessian + hessian_noise);
-                packed[start + i] = static_cast<int32_t>((gradient << hessian_width) + hessian);
+                row.packed[start + i] = static_cast<int32_t>((gradient << hessian_width) + hessian);
             }
         }
     }

@@ -48,16 +48,15 @@ from dask_dml._partitions.collections.dask_frames import (
 )
 from dask_dml._partitions.collections.row_order import check_row_order
 from dask_dml._partitions.values.cf_encoding import mask_invalid, refuse_undecoded
-from dask_dml._partitions.values.dtypes import (
+from dask_dml._partitions.values.dtypes import float_type, is_sparse
+from dask_dml._partitions.values.masks import fill_masked_chunks, widen_and_fill
+from dask_dml._partitions.values.nested import is_nested
+from dask_dml._partitions.values.plain_values import (
     as_pandas,
-    float_type,
     frame_block,
-    is_sparse,
     object_block,
     plain_values,
 )
-from dask_dml._partitions.values.masks import fill_masked_chunks, widen_and_fill
-from dask_dml._partitions.values.nested import is_nested
 from dask_dml._utils.lazy_import import get_imported_class
 from dask_dml._utils.objects import get_library, without_none
 from dask_dml._utils.typing import Array

@@ -18,7 +18,7 @@ from dask.highlevelgraph import HighLevelGraph
 from dask.optimization import cull
 from dask.task_spec import Task, TaskRef
 from dask.typing import Key
-from dask.utils import funcname, key_split
+from dask.utils import format_bytes, funcname, key_split
 from numpy.typing import DTypeLike, NDArray
 from scipy.sparse import hstack, vstack
 
@@ -134,8 +134,8 @@ def _check_joined_chunks_fit(X: da.Array) -> None:
         if n_at_once * nbytes > worker.memory.copyable_bytes:
             raise IncompatibleError(
                 f"this call needs whole rows, but X is chunked along its columns. Joining them "
-                f"makes chunks of {nbytes / 1e9:.3g} GB, which are too large for the "
-                f"{worker.memory.limit_bytes / 1e9:.3g} GB of {worker.name}: "
+                f"makes chunks of {format_bytes(int(nbytes))}, which are too large for the "
+                f"{format_bytes(worker.memory.limit_bytes)} of {worker.name}: "
                 f"{advise_rechunking(nbytes / max(X.chunks[0]))}"
             )
 

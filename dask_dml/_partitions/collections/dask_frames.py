@@ -35,14 +35,9 @@ from dask_dml._partitions.collections.dask_arrays import (
     with_origin,
     with_whole_samples,
 )
-from dask_dml._partitions.values.dtypes import (
-    check_numeric,
-    float_type,
-    frame_block,
-    is_sparse,
-    plain_values,
-)
+from dask_dml._partitions.values.dtypes import float_type, is_sparse
 from dask_dml._partitions.values.origins import attach_record, get_record
+from dask_dml._partitions.values.plain_values import check_numeric, frame_block, plain_values
 from dask_dml._utils.lazy_import import get_imported_class
 from dask_dml.errors import DataError
 

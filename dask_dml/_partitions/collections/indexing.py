@@ -5,7 +5,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from functools import cached_property, partial
+from functools import partial
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any, NamedTuple, Self, TypeVar
 
@@ -16,7 +16,7 @@ from dask.core import flatten
 from dask.delayed import delayed
 from dask.task_spec import Task, TaskRef
 from dask.typing import Key
-from numpy.typing import ArrayLike, NDArray
+from numpy.typing import NDArray
 
 from dask_dml._numerics.matrix.operations import stack_rows, take_rows
 from dask_dml._partitions.collections.base_dataset import BaseDataset
@@ -251,6 +251,7 @@ class RowLocations(NamedTuple):
 
 
 # An empty slice of the first block, which keeps the columns.
+_LENGTHS = "_dml_lengths"
 _NO_ROWS = RowLocations(blocks=[0], selections=[slice(0)], order=None)
 
 
@@ -291,52 +292,36 @@ def locate_rows(rows: NDArray[np.int64], row_chunks: Sequence[int]) -> RowLocati
 # -- dask DataFrames ------------------------------------------------------------------------------
 
 
-class PositionalIndexer:
-    """Implements `take` and `iloc` for dask frames, so that scikit-learn can select their rows."""
-
-    def __init__(self, frame: DaskFrame) -> None:
-        # Dask caches this accessor on the frame. We keep a copy to avoid a reference cycle, which
-        # would keep the frame's data alive.
-        self._frame = frame.copy()
-
-    def __call__(self, indices: ArrayLike, axis: int = 0) -> Any:
-        """Select rows by position, in the given order."""
-        if axis != 0:
-            raise ValueError(f"take(axis={axis}) is for rows, axis=0: use frame[[...]] for columns")
-        lengths = self.lengths
-        positions = np.asarray(indices)
-        n_rows = sum(lengths)
-        rows = np.where(positions < 0, positions + n_rows, positions)
-        if not _are_in_bounds(rows, n_rows):
-            raise IndexError(f"take needs positions from {-n_rows} to {n_rows - 1}")
-        return _take_from_frame(self._frame, lengths, rows)
-
-    def __getitem__(self, rows: Any) -> Any:
-        """Select rows by position, mask or slice, as in `frame.iloc[rows]`."""
-        return self(np.arange(sum(self.lengths))[rows])
-
-    @cached_property
-    def lengths(self) -> tuple[int, ...]:
-        """The number of rows in each partition, which is computed only once for a frame."""
-        return count_rows(self._frame)
+def _count_rows_once(frame: DaskFrame) -> tuple[int, ...]:
+    """Return the number of rows in each partition, which is remembered on this very object."""
+    remembered = vars(frame)
+    if _LENGTHS not in remembered:
+        remembered[_LENGTHS] = count_rows(frame)
+    lengths: tuple[int, ...] = remembered[_LENGTHS]
+    return lengths
 
 
-def _take_from_frame(frame: DaskFrame, lengths: Sequence[int], rows: NDArray[np.int64]) -> Any:
-    """Select rows by position, in any order, given the ``lengths`` of the frame's partitions.
+def _take_from_frame(frame: DaskFrame, positions: NDArray[np.int64]) -> Any:
+    """Select rows by position, in any order. Negative positions count from the end.
 
     Partition i of the result gets as many rows as are selected from the frame's partition i.
     """
     from dask_dml._compat.dask import per_partition
 
+    lengths = _count_rows_once(frame)
+    n_rows = sum(lengths)
+    rows = np.where(positions < 0, positions + n_rows, positions)
+    if not _are_in_bounds(rows, n_rows):
+        raise IndexError(f"the positions of rows must lie between {-n_rows} and {n_rows - 1}")
     (frame,) = freeze_frames(frame)
     partition_of_row = np.searchsorted(np.cumsum(lengths), rows, side="right")
     new_lengths = np.bincount(partition_of_row, minlength=len(lengths)).tolist()
     rows_by_partition = split_by_lengths(rows, new_lengths)
     starts = chunk_edges(lengths[:-1])
-    positions = [wanted - start for wanted, start in zip(rows_by_partition, starts, strict=True)]
-    if all(map(_are_in_bounds, positions, lengths)):
+    within = [wanted - start for wanted, start in zip(rows_by_partition, starts, strict=True)]
+    if all(map(_are_in_bounds, within, lengths)):
         # No row leaves its partition, so Dask can fuse the selection with the read.
-        return frame.map_partitions(_take_positions, per_partition(positions), meta=frame._meta)
+        return frame.map_partitions(_take_positions, per_partition(within), meta=frame._meta)
     locations = (
         locate_rows(wanted, lengths) if len(wanted) else _NO_ROWS for wanted in rows_by_partition
     )
@@ -434,7 +419,7 @@ def count_samples(X: Any) -> int:
 def measure_row_chunks(data: Any) -> tuple[int, ...] | None:
     """Return the number of rows in each chunk or partition, or None for in-memory data."""
     if is_dask_frame(data):
-        return tuple(data.take.lengths)
+        return _count_rows_once(data)
     if isinstance(data, BaseDataset):
         return data.grid.row_chunks
     return with_known_chunks(data)[0].chunks[0] if isinstance(data, da.Array) else None
@@ -459,6 +444,8 @@ def take(data: Any, rows: RowSet) -> Any:
             positions = per_chunk(rows.positions.array)
             frame = _rechunk(data, rows.row_chunks)
             return frame.map_partitions(_take_positions, positions, meta=frame._meta)
+    if is_dask_frame(data):
+        return _take_from_frame(data, np.asarray(rows))
     return None if data is None else safe_indexing(data, np.asarray(rows))
 
 
@@ -481,9 +468,9 @@ def _rechunk(data: Any, row_chunks: tuple[int, ...]) -> Any:
     if isinstance(data, da.Array):
         return with_known_chunks(data)[0].rechunk({0: row_chunks}, method="tasks")
     (frame,) = freeze_frames(data)
-    if data.take.lengths == row_chunks:
+    if _count_rows_once(data) == row_chunks:
         return frame
-    return _gather_across_partitions(frame, locate_chunks(data.take.lengths, row_chunks))
+    return _gather_across_partitions(frame, locate_chunks(_count_rows_once(data), row_chunks))
 
 
 def open_column(values: Any, row_chunks: tuple[int, ...], argument: str) -> ChunkedColumn:

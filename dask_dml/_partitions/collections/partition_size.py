@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import dask
 import pyarrow.parquet as pq
+from dask.utils import format_bytes
 from fsspec import AbstractFileSystem
 from fsspec.compression import compr
 
@@ -65,7 +66,7 @@ class _ReadEstimate(NamedTuple):
     is_filtered: bool = False
 
     def explain(self) -> str:
-        return f"reading {self.name} takes about {self.peak_bytes / 1e6:,.0f} MB. {self.remedy}"
+        return f"reading {self.name} takes about {format_bytes(self.peak_bytes)}. {self.remedy}"
 
 
 def check_frames_fit(*frames: dd.DataFrame | dd.Series) -> None:
@@ -100,9 +101,9 @@ def _check(estimates: Iterator[_ReadEstimate]) -> None:
         # A read that filters its rows may take far less than the estimate.
         if needed_bytes > limit_bytes and not estimate.is_filtered:
             raise IngestError(
-                f"a file is too large for workers with a memory limit of {limit_bytes / 1e6:,.0f} "
-                f"MB: {estimate.explain()}. Or start workers with "
-                f"memory_limit='{2 * needed_bytes / 1e9:.1f} GB' or more each"
+                "a file is too large for workers with a memory limit of "
+                f"{format_bytes(limit_bytes)}: {estimate.explain()}. Or start workers with "
+                f"memory_limit='{format_bytes(int(2 * needed_bytes))}' or more each"
             )
         record_large_input(estimate.name, estimate.explain())
 

@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 from dask_dml._numerics.matrix.categorical import NO_CATEGORY, CategoricalBlock
 from dask_dml._partitions.collections.coded_array import CodedArray
 from dask_dml._partitions.collections.dask_arrays import has_column_chunks, with_whole_samples
-from dask_dml._partitions.values.dtypes import category_name
+from dask_dml._partitions.values.category_names import category_name
 from dask_dml._utils.batches import consecutive_slices
 from dask_dml._utils.objects import index_by_value, shorten_reprs
 from dask_dml.errors import DataError

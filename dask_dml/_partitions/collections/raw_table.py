@@ -16,7 +16,8 @@ from scipy.sparse import issparse
 from dask_dml._numerics.matrix.categorical import CategoricalBlock, empty_codes
 from dask_dml._numerics.matrix.operations import BlockMatrix, empty_csr
 from dask_dml._partitions.collections.raw_columns import RawColumns, drop_blank, rearrange
-from dask_dml._partitions.values.dtypes import as_text, category_name, is_dictionary
+from dask_dml._partitions.values.category_names import as_text, category_name
+from dask_dml._partitions.values.dtypes import is_dictionary
 from dask_dml._partitions.values.parse_text import parse_times
 from dask_dml._utils.batches import chunk_edges
 from dask_dml._utils.objects import index_by_value

@@ -7,8 +7,9 @@ from enum import Enum
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from dask_dml._partitions.values.dtypes import as_text, plain_values
+from dask_dml._partitions.values.category_names import as_text
 from dask_dml._partitions.values.parse_text import guess_number_format, summarize_text
+from dask_dml._partitions.values.plain_values import plain_values
 from dask_dml._utils.arrays import aligned_floats
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError

@@ -17,7 +17,7 @@ from dask_dml._partitions.collections.raw_columns import (
     drop_blank,
     list_shared_na_values,
 )
-from dask_dml._partitions.values.dtypes import category_name
+from dask_dml._partitions.values.category_names import category_name
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.objects import group_by, shorten_reprs, without_none
 from dask_dml.errors import DataError, DataWarning

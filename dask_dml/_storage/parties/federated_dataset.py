@@ -25,7 +25,7 @@ from dask_dml._numerics.matrix.operations import as_dense, stack_columns
 from dask_dml._partitions.blocks.parties.access import MIN_GROUP_ROWS, amounts_error, are_amounts
 from dask_dml._partitions.blocks.parties.results import CurrentAccess, PartyArray, Placement
 from dask_dml._partitions.collections.base_dataset import BaseDataset, Lookalike, Parties
-from dask_dml._partitions.collections.chunking import BlockGrid, Layout, as_html
+from dask_dml._partitions.collections.chunking import BlockGrid, Layout
 from dask_dml._partitions.collections.coded_array import get_group_sizes
 from dask_dml._partitions.collections.dask_arrays import concatenate_columns
 from dask_dml._partitions.collections.indexing import (
@@ -38,6 +38,7 @@ from dask_dml._partitions.collections.indexing import (
     take_view,
     view_all_rows,
 )
+from dask_dml._partitions.collections.overview import as_html
 from dask_dml._partitions.collections.raw_columns import RawColumns, rearrange
 from dask_dml._partitions.collections.raw_table import RawTable
 from dask_dml._partitions.values.names import NumberedNames, default_names

@@ -15,10 +15,11 @@ from dask_dml._partitions.collections.base_dataset import BaseDataset
 from dask_dml._partitions.collections.compute import compute_tasks, to_parts
 from dask_dml._partitions.values.dtypes import INEXACT_INTEGER
 from dask_dml._storage.zarr.atomic_write import Destination
+from dask_dml._storage.zarr.chunks import Group
 from dask_dml._storage.zarr.dataset import Dataset, open_single_dataset
 from dask_dml._storage.zarr.locations import list_names, name_version, resolve_location
 from dask_dml._storage.zarr.parts import Part
-from dask_dml._storage.zarr.store import Group, open_appended
+from dask_dml._storage.zarr.store import open_appended
 from dask_dml._storage.zarr.stored_rows import StoredRows
 from dask_dml._utils.objects import shorten_reprs
 from dask_dml.errors import DataError, IncompatibleError, StoreFormatError

@@ -26,6 +26,7 @@ from typing import Any, NoReturn
 
 import zarr
 
+from dask_dml._storage.zarr.chunks import Group
 from dask_dml._storage.zarr.commit import FileRevision, overtaken_error
 from dask_dml._storage.zarr.locations import (
     METADATA_FILE,
@@ -39,7 +40,6 @@ from dask_dml._storage.zarr.locations import (
 from dask_dml._storage.zarr.overwrite import check_free, check_replaceable, list_root_arrays
 from dask_dml._storage.zarr.store import (
     FORMAT,
-    Group,
     encode_manifest,
     list_versions,
     read_manifest,

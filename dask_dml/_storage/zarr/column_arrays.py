@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from dask_dml._partitions.collections.raw_table import StoredDtype, as_pandas_dtype, make_dictionary
-from dask_dml._partitions.values.dtypes import as_text
-from dask_dml._storage.zarr.store import ZarrArray, read_chunk, write_chunk
+from dask_dml._partitions.values.category_names import as_text
+from dask_dml._storage.zarr.chunks import ZarrArray, read_chunk, write_chunk
 
 
 class ColumnArrays(NamedTuple):

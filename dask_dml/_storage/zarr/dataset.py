@@ -26,12 +26,7 @@ from dask_dml._partitions.blocks.parties.access import (
     require_enough_rows,
 )
 from dask_dml._partitions.collections.base_dataset import BaseDataset
-from dask_dml._partitions.collections.chunking import (
-    Layout,
-    Overview,
-    as_html,
-    make_grid,
-)
+from dask_dml._partitions.collections.chunking import Layout, make_grid
 from dask_dml._partitions.collections.compute import current_workers
 from dask_dml._partitions.collections.indexing import (
     DatasetRows,
@@ -39,13 +34,15 @@ from dask_dml._partitions.collections.indexing import (
     select_rows,
     view_all_rows,
 )
+from dask_dml._partitions.collections.overview import Overview, as_html
 from dask_dml._partitions.collections.raw_columns import RawColumns
 from dask_dml._partitions.collections.raw_table import RawTable
 from dask_dml._partitions.values.targets import count_numbers
+from dask_dml._storage.zarr.chunks import ZarrArray
 from dask_dml._storage.zarr.feature_formats import CategoricalFeatures
 from dask_dml._storage.zarr.locations import StoreLocation, resolve_location
 from dask_dml._storage.zarr.parts import MAX_STORED_CLASSES
-from dask_dml._storage.zarr.store import ZarrArray, read_store
+from dask_dml._storage.zarr.store import read_store
 from dask_dml._storage.zarr.stored_rows import StoredRows
 from dask_dml._utils.objects import shorten_list
 from dask_dml.errors import IncompatibleError, StoreFormatError

@@ -28,16 +28,11 @@ from numpy.typing import NDArray
 
 from dask_dml._numerics.matrix.categorical import CategoricalBlock, coded_row_nbytes
 from dask_dml._numerics.matrix.operations import Csr, empty_csr, stack_columns, stack_rows
-from dask_dml._partitions.collections.chunking import (
-    MAX_CHUNK_BYTES,
-    BlockGrid,
-    Layout,
-    block_sizes,
-    make_grid,
-)
+from dask_dml._partitions.collections.chunking import MAX_CHUNK_BYTES, BlockGrid, Layout, make_grid
 from dask_dml._partitions.collections.coded_array import CodedArray
 from dask_dml._partitions.collections.dask_arrays import densify
-from dask_dml._storage.zarr.store import (
+from dask_dml._partitions.collections.overview import block_sizes
+from dask_dml._storage.zarr.chunks import (
     ArraySpec,
     Group,
     ZarrArray,

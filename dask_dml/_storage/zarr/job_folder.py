@@ -13,8 +13,9 @@ from typing import Any
 
 import psutil
 
+from dask_dml._storage.zarr.chunks import read_file
 from dask_dml._storage.zarr.locations import StoreLocation
-from dask_dml._storage.zarr.store import read_file, read_manifest
+from dask_dml._storage.zarr.store import read_manifest
 from dask_dml._utils.job_statuses import FINISHED, LOST, RUNNING
 from dask_dml.errors import StoreFormatError
 

@@ -30,11 +30,10 @@ from zarr.storage import FsspecStore, LocalStore, MemoryStore, StorePath, ZipSto
 from dask_dml._compat.zarr import sync
 from dask_dml._faults.interrupts import spare_workers
 from dask_dml._utils.paths import (
-    LOCK_PAUSES_S,
     as_local_path,
     check_options,
-    is_locked,
     is_remote_url,
+    retry_if_locked,
     without_secrets,
 )
 from dask_dml._utils.remote_access import (
@@ -198,14 +197,7 @@ class FolderStore(LocalStore):
     """A local folder whose writes wait if Windows has locked the file that they replace."""
 
     async def set(self, key: str, value: Buffer) -> None:
-        for pause_s in LOCK_PAUSES_S:
-            try:
-                return await super().set(key, value)
-            except OSError as error:
-                if not is_locked(error):
-                    raise
-                await asyncio.sleep(pause_s)
-        return await super().set(key, value)  # The last attempt raises any error.
+        await asyncio.to_thread(retry_if_locked, self.set_sync, key, value)
 
 
 def get_filesystem(store: FsspecStore) -> AbstractFileSystem:

@@ -26,8 +26,9 @@ from dask_dml._partitions.collections.raw_columns import (
     plan_rearranging,
 )
 from dask_dml._partitions.collections.raw_table import StoredDtype, cast_column, extract_column
-from dask_dml._partitions.values.dtypes import category_name
+from dask_dml._partitions.values.category_names import category_name
 from dask_dml._partitions.values.names import default_names
+from dask_dml._storage.zarr.chunks import ZarrArray, read_chunk
 from dask_dml._storage.zarr.column_arrays import ColumnArrays
 from dask_dml._storage.zarr.feature_formats import (
     BlockId,
@@ -35,7 +36,7 @@ from dask_dml._storage.zarr.feature_formats import (
     features_of,
     working_type,
 )
-from dask_dml._storage.zarr.store import COLUMNS_GROUP, ZarrArray, read_chunk
+from dask_dml._storage.zarr.store import COLUMNS_GROUP
 from dask_dml.errors import StoreFormatError
 
 # The distinct values of an integer y are recorded as classes only if there are at most this many.

@@ -44,21 +44,19 @@ from dask_dml._partitions.collections.compute import (
 )
 from dask_dml._partitions.collections.indexing import cut_rows, locate_chunks
 from dask_dml._storage.zarr.atomic_write import Destination, explaining_write_errors, staged_write
-from dask_dml._storage.zarr.column_arrays import ColumnArrays
-from dask_dml._storage.zarr.feature_formats import FeatureFormat, SparseFeatures
-from dask_dml._storage.zarr.locations import StoreLocation, is_process_local
-from dask_dml._storage.zarr.store import (
-    COLUMNS_GROUP,
-    MANAGED_KEYS,
+from dask_dml._storage.zarr.chunks import (
     Group,
     ZarrArray,
     check_all_chunks_arrived,
-    mark_complete,
     read_chunk,
     write_arrays,
     write_chunk,
     written_chunks,
 )
+from dask_dml._storage.zarr.column_arrays import ColumnArrays
+from dask_dml._storage.zarr.feature_formats import FeatureFormat, SparseFeatures
+from dask_dml._storage.zarr.locations import StoreLocation, is_process_local
+from dask_dml._storage.zarr.store import COLUMNS_GROUP, MANAGED_KEYS, mark_complete
 from dask_dml._storage.zarr.stored_rows import ReadChunk, StoredRows
 from dask_dml._utils.batches import batch_slices, consecutive_slices, iter_batches
 from dask_dml._utils.config import DELAY_S, shows_progress_bars

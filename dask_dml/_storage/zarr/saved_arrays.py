@@ -11,15 +11,10 @@ from numpy.typing import NDArray
 
 from dask_dml._storage.zarr.archive import is_archive, new_archive, open_model
 from dask_dml._storage.zarr.atomic_write import Destination, explaining_write_errors, staged_write
+from dask_dml._storage.zarr.chunks import ZarrArray, read_arrays, write_arrays
 from dask_dml._storage.zarr.locations import resolve_location
 from dask_dml._storage.zarr.overwrite import CHECKPOINT_NAMES, check_free
-from dask_dml._storage.zarr.store import (
-    ZarrArray,
-    mark_complete,
-    read_arrays,
-    read_store,
-    write_arrays,
-)
+from dask_dml._storage.zarr.store import mark_complete, read_store
 from dask_dml._utils.serialization import build_array, check_shape
 from dask_dml.errors import CorruptChunkError, DataError, StoreExistsError, StoreFormatError
 

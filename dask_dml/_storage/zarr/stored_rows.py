@@ -19,14 +19,10 @@ from dask_dml._numerics.matrix.sampling import draw_sample
 from dask_dml._partitions.collections.chunking import BlockGrid
 from dask_dml._partitions.collections.dask_arrays import array_of_tasks
 from dask_dml._partitions.collections.raw_table import RawTable
+from dask_dml._storage.zarr.chunks import ZarrArray, lock_array, read_arrays
 from dask_dml._storage.zarr.locations import StoreLocation
 from dask_dml._storage.zarr.parts import VECTORS, Convert, Part, Schema, unite_schemas
-from dask_dml._storage.zarr.store import (
-    ZarrArray,
-    lock_array,
-    open_appended,
-    read_arrays,
-)
+from dask_dml._storage.zarr.store import open_appended
 
 ReadChunk = Callable[[], Any]
 

@@ -47,16 +47,15 @@ from dask_dml._partitions.collections.integer_features import (
     integer_block,
 )
 from dask_dml._partitions.collections.raw_columns import RawColumns
-from dask_dml._partitions.values.dtypes import (
+from dask_dml._partitions.values.dtypes import float_type, is_sparse
+from dask_dml._partitions.values.names import default_names
+from dask_dml._partitions.values.plain_values import (
     block_dtype,
     check_numeric,
     dense_block,
-    float_type,
     frame_block,
-    is_sparse,
     object_block,
 )
-from dask_dml._partitions.values.names import default_names
 from dask_dml._storage.zarr.appending import (
     Output,
     check_same_arrays,
@@ -67,6 +66,13 @@ from dask_dml._storage.zarr.appending import (
     rewriting_error,
 )
 from dask_dml._storage.zarr.atomic_write import staged_write
+from dask_dml._storage.zarr.chunks import (
+    Group,
+    ZarrArray,
+    check_all_chunks_arrived,
+    write_arrays,
+    write_chunk,
+)
 from dask_dml._storage.zarr.column_arrays import ColumnArrays
 from dask_dml._storage.zarr.dataset import Dataset, open_single_dataset
 from dask_dml._storage.zarr.feature_formats import (
@@ -79,14 +85,7 @@ from dask_dml._storage.zarr.feature_formats import (
 )
 from dask_dml._storage.zarr.locations import StoreLocation, is_process_local
 from dask_dml._storage.zarr.parts import MAX_STORED_CLASSES, VECTORS
-from dask_dml._storage.zarr.store import (
-    Group,
-    ZarrArray,
-    check_all_chunks_arrived,
-    mark_complete,
-    write_arrays,
-    write_chunk,
-)
+from dask_dml._storage.zarr.store import mark_complete
 from dask_dml._utils.batches import chunk_edges
 from dask_dml._utils.block_progress import follow_blocks
 from dask_dml._utils.objects import index_by_value

@@ -237,8 +237,7 @@ def _do_words_add(texts: CategoryCounts, means: TargetMeans) -> bool:
     folds, positions = np.nonzero(sums.compute_fold_moments(means.labels[0]).weight)
     # A word of only one text, such as a house number, merely repeats that text's own mean.
     in_texts = count_words(replace(texts, counts=np.ones_like(texts.counts)), tested)
-    # The default method of NumPy 2.0 can overflow on keys above 2**63.
-    is_shared = np.isin(means.keys, in_texts.keys[in_texts.counts > 1], kind="sort")
+    is_shared = np.isin(means.keys, in_texts.keys[in_texts.counts > 1])
     table = means.tabulate(range(N_FOLDS))
     table.values[:, np.flatnonzero(~is_shared)] = 0.0
     scores = score_texts(table, texts.names.take(positions), folds)

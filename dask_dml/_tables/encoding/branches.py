@@ -27,7 +27,8 @@ from dask_dml._partitions.collections.dask_frames import (
     partitions_of,
     unchanged,
 )
-from dask_dml._partitions.values.dtypes import check_numeric, non_numeric_kind
+from dask_dml._partitions.values.dtypes import non_numeric_kind
+from dask_dml._partitions.values.plain_values import check_numeric
 from dask_dml._tables.encoding.encoders import GROUP_COLUMN
 
 if TYPE_CHECKING:

@@ -33,22 +33,19 @@ from dask_dml._partitions.collections.dask_frames import (
 )
 from dask_dml._partitions.collections.indexing import view_all_rows
 from dask_dml._partitions.values.category_keys import ABSENT
+from dask_dml._partitions.values.category_names import as_text, plain_names, read_codes
 from dask_dml._partitions.values.distinct_values import CodeLookup
 from dask_dml._partitions.values.dtypes import (
     NUMERIC,
     TEMPORAL_ADVICE,
-    as_text,
-    factorize,
     float_type,
-    frame_block,
     is_sparse,
     is_temporal,
-    plain_names,
-    read_categories,
-    read_codes,
     type_of,
 )
+from dask_dml._partitions.values.factorized import factorize, read_categories
 from dask_dml._partitions.values.parse_warnings import warn_of_columns
+from dask_dml._partitions.values.plain_values import frame_block
 from dask_dml._storage.parties.federated_dataset import OwnedDataset
 from dask_dml._tables.encoding.encoders import FEW_ROWS, NamedBlock
 from dask_dml._utils.objects import index_by_value

@@ -135,7 +135,7 @@ class CategoryCounts:
             return self.target, self.target.clear(len(other) + N_EXTRA_SETS)
         return self.target.align(other.target)
 
-    def _get_arrays(self, target: TargetSums | None, dtype: DTypeLike = None) -> CountArrays:
+    def _get_arrays(self, target: TargetSums | None, dtype: DTypeLike | None = None) -> CountArrays:
         sums = None if target is None else Lines.of(target.matrix, dtype)
         return CountArrays(self.keys, get_buffers(self.names), self.counts, sums)
 

@@ -15,11 +15,8 @@ from dask_dml._partitions.values.category_keys import (
     hash_names,
     locate_keys,
 )
-from dask_dml._partitions.values.dtypes import (
-    category_name,
-    is_missing_value,
-    plain_name,
-)
+from dask_dml._partitions.values.category_names import category_name, plain_name
+from dask_dml._partitions.values.dtypes import is_missing_value
 from dask_dml._partitions.values.factorized import FactorizedColumn
 from dask_dml._utils.serialization import check_arrays, require
 

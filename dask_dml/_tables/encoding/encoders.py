@@ -32,6 +32,12 @@ from dask_dml._numerics.matrix.operations import BlockMatrix
 from dask_dml._partitions.collections.raw_columns import as_one_hot
 from dask_dml._partitions.values import dates
 from dask_dml._partitions.values.category_keys import locate_keys
+from dask_dml._partitions.values.category_names import (
+    category_name,
+    plain_name,
+    read_codes,
+    with_float_aliases,
+)
 from dask_dml._partitions.values.dates import (
     DAY_OF_MONTH,
     DAYS,
@@ -39,21 +45,14 @@ from dask_dml._partitions.values.dates import (
     TREND,
     TrainingPeriod,
 )
-from dask_dml._partitions.values.dtypes import (
-    ANY_FORM,
-    Column,
-    as_list,
-    category_name,
-    plain_name,
-    read_codes,
-    read_floats,
-    read_times,
-    with_float_aliases,
-)
+from dask_dml._partitions.values.dtypes import ANY_FORM, Column
 from dask_dml._partitions.values.factorized import FactorizedColumn
+from dask_dml._partitions.values.floats import read_floats
 from dask_dml._partitions.values.nested import BATCH_ROWS, read_vectors
 from dask_dml._partitions.values.origins import attach_record, get_record
 from dask_dml._partitions.values.parse_text import DURATION, ISO, MISSING_MARKS, NumberFormat
+from dask_dml._partitions.values.plain_values import as_list
+from dask_dml._partitions.values.times import read_times
 from dask_dml._tables.encoding.category_table import CategoryTable
 from dask_dml._tables.encoding.folds import ByGroup, ByPeriod, read_holdout_levels
 from dask_dml._tables.encoding.words import name_scores, score_texts

@@ -14,8 +14,9 @@ from numpy.typing import NDArray
 
 from dask_dml._partitions.values.category_keys import Keys
 from dask_dml._partitions.values.dates import as_days
-from dask_dml._partitions.values.dtypes import read_floats, read_times
+from dask_dml._partitions.values.floats import read_floats
 from dask_dml._partitions.values.parse_text import ISO, NumberFormat
+from dask_dml._partitions.values.times import read_times
 from dask_dml._tables.encoding.frame_reader import FrameReader
 from dask_dml._utils.typing import Array
 

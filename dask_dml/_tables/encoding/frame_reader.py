@@ -21,13 +21,13 @@ from dask_dml._partitions.values.dtypes import (
     TIME,
     is_numpy_number,
     kind_of,
-    plain_column,
-    read_floats,
-    read_times,
     type_of,
 )
 from dask_dml._partitions.values.factorized import FactorizedColumn
+from dask_dml._partitions.values.floats import read_floats
 from dask_dml._partitions.values.nested import NESTED, is_nested
+from dask_dml._partitions.values.plain_values import plain_column
+from dask_dml._partitions.values.times import read_times
 from dask_dml._utils.batches import batch_slices
 from dask_dml._utils.splitmix import scramble
 from dask_dml._utils.typing import Array

@@ -19,7 +19,7 @@ from dask_dml._partitions.values.category_keys import (
     hash_names,
     locate_keys,
 )
-from dask_dml._partitions.values.dtypes import category_name, respell_names
+from dask_dml._partitions.values.category_names import category_name, respell_names
 from dask_dml._partitions.values.texts import get_buffers
 from dask_dml._tables.encoding.category_counts import CategoryCounts
 from dask_dml._tables.encoding.category_table import MISSING_POSITION, CategoryTable

@@ -78,16 +78,18 @@ class _CoarseSample(NamedTuple):
         return len(self.column.names) + 1  # The last code is for the dropped categories.
 
 
-def choose_pairs(encoder: TableEncoder, sample: pd.DataFrame, min_frequency: int) -> list[Pair]:
+def choose_pairs(
+    encoder: TableEncoder, sample: pd.DataFrame, y: pd.Index, min_frequency: int
+) -> list[Pair]:
     """Select interactions from a sample of the rows, and return them with the strongest first.
 
-    The index of ``sample`` holds the target. A combination of categories gets a feature only if it
-    occurs in at least ``min_frequency`` rows of the sample.
+    A combination of categories gets a feature only if it occurs in at least ``min_frequency`` rows
+    of the sample.
     """
     block = encoder.encode_block(sample, inspect=None)
     # The modulo turns `NO_CATEGORY` (-1) into an extra category after the others.
     codes = [block.codes[:, j].astype(int) % (size + 1) for j, size in enumerate(block.sizes)]
-    fits = [_fit_main_effects(codes, target) for target in split_target(sample.index)]
+    fits = [_fit_main_effects(codes, target) for target in split_target(y)]
     importances = np.sum([fit.importances for fit in fits], axis=0)
 
     # Each important column is coarsened in several variants, one for each number of bins.
@@ -100,10 +102,11 @@ def choose_pairs(encoder: TableEncoder, sample: pd.DataFrame, min_frequency: int
 
     folds = _split_rows(encoder, sample)
     candidates = _score_candidates(coarse, folds, fits)
-    pairs = [
-        _make_pair(coarse[i][variant], coarse[j][variant], min_frequency)
-        for _, i, j, variant in _select_candidates(candidates)
-    ]
+    pairs = []
+    for candidate in _select_candidates(candidates):
+        first = coarse[candidate.first][candidate.variant]
+        second = coarse[candidate.second][candidate.variant]
+        pairs.append(_make_pair(first, second, min_frequency))
     return [pair for pair in pairs if pair.cells]
 
 

@@ -19,6 +19,7 @@ from pyarrow import compute
 from dask_dml._html.formats import format_count
 from dask_dml._numerics.matrix.statistics import ColumnStatistics
 from dask_dml._partitions.values import dates, parse_text
+from dask_dml._partitions.values.category_names import as_text, category_name
 from dask_dml._partitions.values.dates import DAY_OF_MONTH, DAYS, STEADY_TREND, TrainingPeriod
 from dask_dml._partitions.values.dtypes import (
     ANY_FORM,
@@ -26,10 +27,8 @@ from dask_dml._partitions.values.dtypes import (
     NEARLY_ALL,
     TEMPORAL,
     TEMPORAL_ADVICE,
-    as_text,
-    category_name,
-    read_floats,
 )
+from dask_dml._partitions.values.floats import read_floats
 from dask_dml._partitions.values.nested import NestedSummary
 from dask_dml._partitions.values.parse_text import ISO, MISSING_MARKS, NumberFormat
 from dask_dml._partitions.values.parse_warnings import (

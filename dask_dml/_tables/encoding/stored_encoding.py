@@ -14,8 +14,9 @@ from dask_dml._partitions.collections.raw_columns import (
     name_categories,
 )
 from dask_dml._partitions.values.parse_text import NumberFormat
+from dask_dml._tables.encoding.batch_check import BatchCheck
 from dask_dml._tables.encoding.encoders import CategoryEncoder, Encoder, NumberEncoder, TableEncoder
-from dask_dml._tables.encoding.schema import BatchCheck, ColumnSchema
+from dask_dml._tables.encoding.schema import ColumnSchema
 
 
 @dataclass(frozen=True)

@@ -23,16 +23,13 @@ from numpy.typing import NDArray
 from dask_dml._numerics.matrix.sampling import choose_rows
 from dask_dml._numerics.matrix.statistics import ColumnStatistics, value_statistics
 from dask_dml._partitions.values import parse_text
+from dask_dml._partitions.values.category_names import category_name
 from dask_dml._partitions.values.dates import POSIX_FIRST_YEAR, Times, as_days, time_parts
-from dask_dml._partitions.values.dtypes import (
-    ANY_FORM,
-    category_name,
-    join_types,
-    read_floats,
-    read_times,
-)
+from dask_dml._partitions.values.dtypes import ANY_FORM, join_types
+from dask_dml._partitions.values.floats import read_floats
 from dask_dml._partitions.values.nested import NestedSummary
 from dask_dml._partitions.values.parse_text import ISO, NumberFormat, TextSummary
+from dask_dml._partitions.values.times import read_times
 from dask_dml._tables.encoding.category_counts import CategoryCounts, compute_fair_share
 from dask_dml._tables.encoding.folds import ByValues, Folds
 from dask_dml._tables.encoding.number_summary import CountLimit, NumberSummary

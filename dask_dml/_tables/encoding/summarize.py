@@ -30,20 +30,14 @@ from dask_dml._partitions.collections.conversion import call_on_partitions
 from dask_dml._partitions.collections.dask_frames import is_dask_frame
 from dask_dml._partitions.values import parse_text
 from dask_dml._partitions.values.dates import name_zone
-from dask_dml._partitions.values.dtypes import (
-    CATEGORY,
-    INEXACT_INTEGER,
-    NUMBER,
-    TIME,
-    plain_column,
-    read_floats,
-    read_times,
-    type_of,
-)
+from dask_dml._partitions.values.dtypes import CATEGORY, INEXACT_INTEGER, NUMBER, TIME, type_of
 from dask_dml._partitions.values.factorized import FactorizedColumn
+from dask_dml._partitions.values.floats import read_floats
 from dask_dml._partitions.values.nested import NESTED, NestedSummary, is_nested
+from dask_dml._partitions.values.plain_values import plain_column
 from dask_dml._partitions.values.targets import read_weights
 from dask_dml._partitions.values.texts import take_texts
+from dask_dml._partitions.values.times import read_times
 from dask_dml._tables.encoding import target_sums
 from dask_dml._tables.encoding.category_counts import CategoryCounts
 from dask_dml._tables.encoding.folds import AtRandom, Folds

@@ -18,7 +18,9 @@ from numpy.typing import NDArray
 
 from dask_dml._numerics.matrix.statistics import ColumnStatistics, Moments
 from dask_dml._partitions.collections.conversion import refuse_missing
-from dask_dml._partitions.values.dtypes import INEXACT_INTEGER, cast_categories, plain_decimals
+from dask_dml._partitions.values.category_names import cast_categories
+from dask_dml._partitions.values.dtypes import INEXACT_INTEGER
+from dask_dml._partitions.values.plain_values import plain_decimals
 from dask_dml._tables.encoding import summaries
 from dask_dml._tables.encoding.category_counts import N_EXTRA_SETS
 from dask_dml._tables.encoding.folds import AtRandom

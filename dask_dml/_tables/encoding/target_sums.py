@@ -20,7 +20,7 @@ from dask_dml import _kernels
 from dask_dml._numerics.matrix.operations import Csr
 from dask_dml._numerics.matrix.statistics import Moments
 from dask_dml._partitions.values.category_keys import Keys
-from dask_dml._partitions.values.dtypes import plain_values
+from dask_dml._partitions.values.plain_values import plain_values
 from dask_dml._tables.encoding.folds import N_FOLDS
 from dask_dml._tables.encoding.frame_reader import FrameReader
 from dask_dml._utils.arrays import shrink

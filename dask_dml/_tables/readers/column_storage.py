@@ -16,16 +16,11 @@ from pandas.errors import OutOfBoundsDatetime, OutOfBoundsTimedelta
 from dask_dml._partitions.collections.dask_frames import FramePartitions
 from dask_dml._partitions.collections.raw_columns import RawColumns
 from dask_dml._partitions.collections.raw_table import StoredDtype, choose_value_type
+from dask_dml._partitions.values.category_names import as_text, cast_categories
 from dask_dml._partitions.values.dates import name_zone
-from dask_dml._partitions.values.dtypes import (
-    TEMPORAL,
-    as_text,
-    cast_categories,
-    has_known_categories,
-    plain_column,
-    type_of,
-)
+from dask_dml._partitions.values.dtypes import TEMPORAL, has_known_categories, type_of
 from dask_dml._partitions.values.parse_text import infer_time_format
+from dask_dml._partitions.values.plain_values import plain_column
 from dask_dml._storage.zarr.write_dataset import MAX_LABELS
 from dask_dml._tables.encoding.category_counts import CategoryCounts
 from dask_dml._tables.encoding.encoders import CategoryEncoder

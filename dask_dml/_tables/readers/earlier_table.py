@@ -23,7 +23,8 @@ from dask_dml._partitions.collections.raw_table import (
     as_pandas_dtype,
     choose_value_type,
 )
-from dask_dml._partitions.values.dtypes import TEMPORAL, category_name, type_of
+from dask_dml._partitions.values.category_names import category_name
+from dask_dml._partitions.values.dtypes import TEMPORAL, type_of
 from dask_dml._partitions.values.notation import Notation, get_notations
 from dask_dml._partitions.values.parse_text import swap_day_and_month
 from dask_dml._storage.zarr.appending import check_same_names
@@ -91,8 +92,7 @@ class EarlierTable:
                     f"{argument}={stored!r}, which an append keeps: leave it out"
                 )
         named = given["categorical"]
-        listed = [*named, *given["one_hot"]]
-        if others := [name for name in listed if name not in dataset.categories]:
+        if others := [name for name in named if name not in dataset.categories]:
             raise DataError(
                 f"categorical names {shorten_reprs(others)}, but {dataset.url} has no such "
                 "categories, and an append keeps its encodings: leave it out"
@@ -108,7 +108,7 @@ class EarlierTable:
                         f"{shorten_reprs(dataset.categories[name])} in {dataset.url}: do not mix "
                         "text and numbers"
                     )
-        return {**given, **roles, "categorical": categorical, "one_hot": ()}
+        return {**given, **roles, "categorical": categorical}
 
     def adapt(self, options: CsvOptions) -> CsvOptions:
         """Let CSV files be read like the earlier ones, where their own values leave a choice."""

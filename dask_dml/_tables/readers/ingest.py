@@ -29,15 +29,11 @@ from dask_dml._partitions.collections.dask_frames import (
 )
 from dask_dml._partitions.collections.file_parts import File
 from dask_dml._partitions.collections.raw_columns import Category, RawColumns, drop_blank
-from dask_dml._partitions.values.dtypes import (
-    NUMERIC,
-    TEMPORAL,
-    as_pandas,
-    category_name,
-    is_sparse,
-)
+from dask_dml._partitions.values.category_names import category_name
+from dask_dml._partitions.values.dtypes import NUMERIC, TEMPORAL, is_sparse
 from dask_dml._partitions.values.filters import Filters, parse_filters
 from dask_dml._partitions.values.notation import as_attrs, get_decimals, get_notations
+from dask_dml._partitions.values.plain_values import as_pandas
 from dask_dml._storage.zarr.appending import Output, open_output, rewriting_error
 from dask_dml._storage.zarr.dataset import Dataset
 from dask_dml._storage.zarr.store import COLUMNS_GROUP
@@ -47,7 +43,7 @@ from dask_dml._storage.zarr.write_dataset import (
     write_features,
     write_rows,
 )
-from dask_dml._tables.encoding.schema import encode_partitions
+from dask_dml._tables.encoding.checked_encoding import encode_partitions
 from dask_dml._tables.encoding.stored_encoding import make_encoder
 from dask_dml._tables.encoding.summaries import ColumnSummary, SummaryOptions, TableSummary
 from dask_dml._tables.encoding.summarize import drop_incomplete, summarize_table
@@ -65,7 +61,6 @@ from dask_dml._tables.readers.file_schema import CsvOptions, unique_names
 from dask_dml._tables.readers.listing import Format, describe_files, list_files
 from dask_dml._tables.readers.read_frame import open_tables
 from dask_dml._tables.readers.stored_table import name_hidden_columns, open_if_dataset, read_table
-from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.objects import list_few, shorten_list, without_keys, without_none
 from dask_dml._utils.paths import check_options
 from dask_dml._utils.remote_access import options_of
@@ -88,7 +83,6 @@ def ingest(
     *,
     filters: Filters | None = None,
     drop: Sequence[str] = (),
-    one_hot: Sequence[str] = (),
     categorical: Sequence[str] | Mapping[str, Sequence[Any]] = (),
     ids: str | None = None,
     sample_weight: str | None = None,
@@ -129,8 +123,6 @@ def ingest(
         The rows to read from CSV or Parquet files or a dataset; see `read_frame`.
     drop : sequence of str
         Columns to exclude.
-    one_hot : sequence of str
-        Deprecated: use `categorical`, to which these columns are added.
     categorical : sequence of str, or dict of str to sequence
         Columns of categories, which are stored as one integer code per row. Models see one-hot
         features with names like ``carrier=AA``, sorted by category, after all other features. A
@@ -213,7 +205,6 @@ def ingest(
     column_arguments: dict[str, Any] = {
         "target": target,
         "drop": drop,
-        "one_hot": one_hot,
         "categorical": categorical,
         "ids": ids,
         "sample_weight": sample_weight,
@@ -230,7 +221,7 @@ def ingest(
         quotechar=quotechar,
     )
     row_filter = parse_filters(filters)
-    for argument in ("drop", "one_hot", "categorical"):
+    for argument in ("drop", "categorical"):
         if isinstance(value := column_arguments[argument], str):
             raise IngestError(f"{argument} must be a list of columns: {argument}=[{value!r}]")
 
@@ -252,7 +243,7 @@ def ingest(
             csv_options.require_defaults(file_format)
             return _ingest_svmlight(files, output, column_arguments, dtype=dtype, blocks=blocks)
         # Labels must not be parsed as dates, and dropped columns need not be parsed at all.
-        categorical_columns = [name for name in (target, ids, *one_hot, *categorical) if name]
+        categorical_columns = [name for name in (target, ids, *categorical) if name]
         csv_options = replace(csv_options, categorical=categorical_columns, as_text=drop)
         if output.earlier is not None and file_format == "csv":
             csv_options = EarlierTable(output.earlier).adapt(csv_options)
@@ -293,7 +284,7 @@ def ingest(
 def _inherit_roles(given: Mapping[str, Any], source: BaseDataset) -> dict[str, Any]:
     """Return the arguments that keep a dataset's ids, weights and codes from becoming numbers."""
     named = {given["target"], given["ids"], given["sample_weight"]}
-    named.update(given["drop"], given["categorical"], given["one_hot"])
+    named.update(given["drop"], given["categorical"])
     roles = {
         role: name
         for role, name in source._table.roles.items()
@@ -532,9 +523,8 @@ def _assign_roles(columns: list[str], index: list[str], given: Mapping[str, Any]
 
     Raises IngestError if the arguments name an unknown column or contradict each other.
     """
-    one_hot = given["one_hot"]
     categorical = given["categorical"]
-    list_arguments = {"drop": given["drop"], "one_hot": one_hot, "categorical": categorical}
+    list_arguments = {"drop": given["drop"], "categorical": categorical}
     single_arguments = {name: given[name] for name in ("target", "ids", "sample_weight")}
     non_features = without_none(single_arguments)
     used = list(non_features.items())
@@ -542,7 +532,7 @@ def _assign_roles(columns: list[str], index: list[str], given: Mapping[str, Any]
         used += [(argument, name) for name in names]
     _check_used_columns(used, columns, index)
 
-    encoded_index = [name for name in index if name in (*one_hot, *categorical)]
+    encoded_index = [name for name in index if name in categorical]
     excluded = {*non_features.values(), *given["drop"]}
     features = [name for name in (*columns, *encoded_index) if name not in excluded]
     if not features and "ids" not in non_features:
@@ -550,17 +540,7 @@ def _assign_roles(columns: list[str], index: list[str], given: Mapping[str, Any]
             "no feature is left: all columns are target, weights or dropped. If other parties "
             "have the features, give ids, by which the stores are joined"
         )
-    categories = {**dict.fromkeys(one_hot), **_as_mapping(categorical)}
-    if one_hot:
-        message = f"one_hot={list(one_hot)} is deprecated: use categorical={list(one_hot)}"
-        former_order = sorted(features, key=categorical.__contains__)
-        if former_order != sorted(features, key=categories.__contains__):
-            message += (
-                ". The order of the features has changed: those of all categorical columns now "
-                "come after the numbers, so look up coefficients by feature_names"
-            )
-        warn_at_call_site(message, FutureWarning)
-    return ColumnRoles(features, categories, non_features)
+    return ColumnRoles(features, dict(_as_mapping(categorical)), non_features)
 
 
 def _check_used_columns(used: list[tuple[str, str]], columns: list[str], index: list[str]) -> None:

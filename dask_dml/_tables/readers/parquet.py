@@ -28,7 +28,7 @@ from dask_dml._partitions.collections.file_parts import (
     split_file,
 )
 from dask_dml._partitions.memory.task_gate import declaring_memory
-from dask_dml._partitions.values.dtypes import factorize_dictionaries
+from dask_dml._partitions.values.factorized import factorize_dictionaries
 from dask_dml._partitions.values.filters import RowFilter
 from dask_dml._partitions.values.notation import ATTRIBUTE
 from dask_dml._tables.readers.decoded_parts import DecodedParts, name_part

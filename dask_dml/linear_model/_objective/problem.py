@@ -16,6 +16,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 
 import numpy as np
+from dask.utils import format_bytes
 from numpy.typing import NDArray
 from scipy.linalg import helmert
 
@@ -139,10 +140,10 @@ class Problem:
         if nbytes > self.memory_bytes:
             raise IncompatibleError(
                 f"this fit needs a Hessian of {n_coordinates:,} x {n_coordinates:,} coefficients, "
-                f"which takes {nbytes / 1e9:.3g} GB with its working copies, but a process has "
-                f"{self.memory_bytes / 1e9:.3g} GB: reduce the features with PCA, or use a model "
-                "that needs only gradients, such as Ridge, LinearSVR or LogisticRegression with "
-                "their defaults, or SGDRegressor"
+                f"which takes {format_bytes(nbytes)} with its working copies, but a process has "
+                f"{format_bytes(int(self.memory_bytes))}: reduce the features with PCA, or use a "
+                "model that needs only gradients, such as Ridge, LinearSVR or LogisticRegression "
+                "with their defaults, or SGDRegressor"
             )
 
     @property

@@ -11,12 +11,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dask_dml._compat.dask import register_row_indexer
 from dask_dml._partitions.collections.indexing import (
-    PositionalIndexer,
     choose_row_chunks,
     locate_rows,
+    take,
 )
+from dask_dml.linear_model import LogisticRegression
 
 
 @given(
@@ -56,15 +56,19 @@ def test_rows_are_found_in_blocks(chunks, data):
 
 
 def test_rows_from_other_partitions_keep_their_objects():
-    register_row_indexer(PositionalIndexer)
     numbers = dd.from_pandas(pd.Series(range(6)), npartitions=2).astype(object)
-    assert numbers.take([5, 0]).compute().tolist() == [5, 0]
+    assert take(numbers, [5, 0]).compute().tolist() == [5, 0]
 
 
 def test_negative_positions_count_from_the_end():
-    register_row_indexer(PositionalIndexer)
     numbers = dd.from_pandas(pd.Series(range(6)), npartitions=2)
-    assert numbers.take([0, -1]).compute().tolist() == [0, 5]
-    assert numbers.take([-1]).compute().tolist() == [5]
-    with pytest.raises(IndexError, match="from -6 to 5"):
-        numbers.take([-7])
+    assert take(numbers, [0, -1]).compute().tolist() == [0, 5]
+    assert take(numbers, [-1]).compute().tolist() == [5]
+    with pytest.raises(IndexError, match="between -6 and 5"):
+        take(numbers, [-7])
+
+
+def test_dask_frames_get_no_new_methods():
+    LogisticRegression().fit([[0.0], [1.0]], [0, 1])
+    assert not hasattr(dd.DataFrame, "take")
+    assert not hasattr(dd.Series, "iloc")

@@ -12,21 +12,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dask_dml._partitions.values.dtypes import (
-    ANY_FORM,
-    CATEGORY,
-    NUMBER,
-    TIME,
-    category_name,
-    kind_of,
-    plain_name,
-    read_categories,
-    read_codes,
-    read_floats,
-    read_times,
-)
-from dask_dml._partitions.values.factorized import FactorizedColumn
+from dask_dml._partitions.values.category_names import category_name, plain_name, read_codes
+from dask_dml._partitions.values.dtypes import ANY_FORM, CATEGORY, NUMBER, TIME, kind_of
+from dask_dml._partitions.values.factorized import FactorizedColumn, read_categories
+from dask_dml._partitions.values.floats import read_floats
 from dask_dml._partitions.values.parse_text import ISO, NumberFormat
+from dask_dml._partitions.values.times import read_times
 
 ZONES = st.sampled_from([None, dt.UTC, dt.timezone(dt.timedelta(hours=2))])
 TIMES = st.datetimes(dt.datetime(1700, 1, 1), dt.datetime(2200, 1, 1), timezones=ZONES)

@@ -10,20 +10,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dask_dml import write_dataset
-from dask_dml._partitions.collections.chunking import (
-    BlockGrid,
-    Overview,
-    advise,
-    balanced_loads,
-    block_sizes,
-    choose_grid,
-)
+from dask_dml._partitions.collections.chunking import BlockGrid, choose_grid
 from dask_dml._partitions.collections.compute import (
     THIS_PROCESS,
     Worker,
     current_workers,
     is_cluster,
 )
+from dask_dml._partitions.collections.overview import Overview, advise, balanced_loads, block_sizes
 from dask_dml._utils.worker_memory import MemoryBudget
 
 MB = 10**6

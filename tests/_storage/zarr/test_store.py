@@ -81,7 +81,7 @@ def flip(file: Path, position: int) -> None:
 def anywhere(request, monkeypatch) -> None:
     """Files seem to be on a disk, and are mapped, or on a file server, and are read."""
     monkeypatch.setattr("os.major", lambda device: 8 if request.param == "disk" else 0)
-    monkeypatch.setattr("dask_dml._storage.zarr.store._MAPPED_BYTES", 1)
+    monkeypatch.setattr("dask_dml._storage.zarr.chunks._MAPPED_BYTES", 1)
 
 
 @pytest.mark.usefixtures("anywhere")
@@ -414,7 +414,7 @@ def test_a_writer_to_s3_that_is_killed_leaves_no_dataset_that_opens(tmp_path, s3
 
 
 def test_a_late_task_does_not_recreate_a_staging_copy(tmp_path):
-    from dask_dml._storage.zarr.store import ArraySpec, create_arrays, write_chunk
+    from dask_dml._storage.zarr.chunks import ArraySpec, create_arrays, write_chunk
 
     group = zarr.create_group(LocalStore(tmp_path / "draft"))
     array = create_arrays(group, {"X": ArraySpec((4, 2), np.dtype(float), (4, 2))})["X"]

@@ -12,7 +12,6 @@ import zarr
 from sklearn.linear_model import SGDClassifier
 from sklearn.naive_bayes import GaussianNB
 from sklearn.pipeline import make_pipeline
-from support.commands import call
 from support.old_stores import ingest_in_any_form
 from zarr.storage import MemoryStore
 
@@ -121,23 +120,6 @@ def test_the_overview_counts_a_column_of_categories_once():
     table = pd.DataFrame({"user": np.arange(3_000).astype(str), "age": 1.0, "ill": True})
     dataset = dml.ingest(table, MemoryStore(), "ill", categorical=["user"])
     assert dataset.overview().advice == ()
-
-
-@pytest.mark.parametrize(("columns", "moves"), [(["age", "arm"], False), (["arm", "age"], True)])
-def test_one_hot_is_an_old_name_that_warns_if_features_move(columns, moves):
-    with pytest.warns(FutureWarning, match=r"use categorical=\['arm'\]") as caught:
-        dataset = dml.ingest(TABLE[[*columns, "ill"]], MemoryStore(), "ill", one_hot=["arm"])
-    assert caught[0].filename == __file__
-    assert ("order of the features has changed" in str(caught[0].message)) == moves
-    assert dataset.categories == {"arm": ["a", "b", "c"]}
-
-
-@pytest.mark.filterwarnings("default::FutureWarning")
-def test_the_command_warns_of_one_hot_in_its_own_terms(tmp_path):
-    TABLE[["arm", "age", "ill"]].to_csv(tmp_path / "t.csv", index=False)
-    options = ["--target", "ill", "--one-hot", "arm"]
-    result = call("ingest", tmp_path / "t.csv", tmp_path / "t.zarr", *options)
-    assert "--one-hot arm is deprecated: use --categorical arm. The order" in result.stderr
 
 
 @pytest.mark.slow(quick_cases=1)

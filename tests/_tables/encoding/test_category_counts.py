@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 
 from dask_dml._partitions.values import parse_text
 from dask_dml._partitions.values.category_keys import hash_name, hash_names
-from dask_dml._partitions.values.dtypes import plain_name, plain_names, respell_names
+from dask_dml._partitions.values.category_names import plain_name, plain_names, respell_names
 from dask_dml._tables.encoding import summaries
 from dask_dml._tables.encoding.summaries import SummaryOptions
 from dask_dml._tables.encoding.summarize import summarize_partition, summarize_table

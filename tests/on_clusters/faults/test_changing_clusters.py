@@ -138,7 +138,7 @@ def test_paused_workers_are_waited_for_and_told_of(caplog):
     ):
         while next(iter(cluster.scheduler.workers.values())).status.name != "paused":
             client.run_on_scheduler(lambda: None)
-        with pytest.raises(NoWorkersError, match=r"paused.*of 60 MB.*0\.2 s.*memory_limit="):
+        with pytest.raises(NoWorkersError, match=r"paused.*of 57.22 MiB.*0\.2 s.*memory_limit="):
             Ridge(runtime=runtime).fit(X, X[:, 0])
     assert "paused" in caplog.text
 

@@ -179,6 +179,6 @@ def test_workers_that_die_at_their_memory_limit_whatever_the_block_are_too_small
         ) as cluster,
         Client(cluster) as client,
     ):
-        with pytest.raises(FitError, match=r"too small.* 330 MB.*memory_limit='1000 MB'"):
+        with pytest.raises(FitError, match=r"too small.* 314.71 MiB.*limit='1000 MB'"):
             descent().fit(X, problem.lazy(problem.two))
         nannies_done(cluster, client)

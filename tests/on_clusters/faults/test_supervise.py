@@ -291,7 +291,7 @@ def test_tiny_workers_are_too_small_whatever_the_task(nannies_done):
     with Client(n_workers=3, **options) as client:
         with (
             dml.supervise(faults=policy),
-            pytest.raises(ClusterError, match=r"^the workers are too small.*450 MB"),
+            pytest.raises(ClusterError, match=r"^the workers are too small.*429.15 MiB"),
         ):
             dask.compute(*map(dask.delayed(fill_memory), range(50)))
         nannies_done(client.cluster, client)

@@ -72,7 +72,7 @@ def blind(monkeypatch) -> None:
         raise AssertionError(f"{path} is read here")
 
     monkeypatch.setattr(LocalStore, "get", refuse)
-    monkeypatch.setattr("dask_dml._storage.zarr.store._read_local", refuse_file)
+    monkeypatch.setattr("dask_dml._storage.zarr.chunks._read_local", refuse_file)
 
 
 def address_of(client, name):

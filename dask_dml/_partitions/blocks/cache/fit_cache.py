@@ -21,6 +21,7 @@ from typing import NamedTuple
 
 import dask
 from dask.typing import Key
+from dask.utils import format_bytes
 from distributed import Client, Status, Worker, get_worker
 
 from dask_dml._compat.distributed import call_scheduler, get_local_worker, in_loop, is_connected
@@ -104,8 +105,8 @@ class FitCache:
         who = "this process" if self.client is None else "a worker"
         origin = "disk" if self.uses_disk else "the source"
         return (
-            f"{who} worked from {origin} for {evicted_bytes / 1e6:,.0f} MB of blocks and training "
-            f"state, and would have kept them in about {needed_bytes / 1e9:.1f} GB of memory"
+            f"{who} worked from {origin} for {format_bytes(evicted_bytes)} of blocks and training "
+            f"state, and would have kept them in about {format_bytes(needed_bytes)} of memory"
         )
 
     def close(self) -> None:

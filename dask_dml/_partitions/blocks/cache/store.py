@@ -28,7 +28,7 @@ from uuid import uuid4
 import numpy as np
 import psutil
 from dask.sizeof import sizeof
-from dask.utils import parse_bytes
+from dask.utils import format_bytes, parse_bytes
 
 from dask_dml._numerics.matrix.operations import is_csr, matrix_nbytes
 from dask_dml._partitions.blocks.cache.block_file import PackedChunk, pack_chunk, read_block_file
@@ -200,7 +200,7 @@ class BlockStore:
         if self.is_stuck and gauge.used_bytes > _LAST_FRACTION * gauge.ceiling_bytes:
             raise IncompatibleError(
                 f"a process on {socket.gethostname()} has filled its memory with "
-                f"{gauge.used_bytes / 1e6:,.0f} MB, and cannot move the fit's data or training "
+                f"{format_bytes(gauge.used_bytes)}, and cannot move the fit's data or training "
                 f"state to disk, because {self.obstacle}. {DISK_REMEDY}, or add workers or memory"
             )
 
@@ -283,7 +283,7 @@ class BlockStore:
             return mmap.mmap(self._page_file.fileno(), nbytes, offset=offset)
 
     def map_copy(self, content: memoryview) -> mmap.mmap | memoryview:
-        """Map a copy from a file that ends with the map. On failure, return ``content`` itself."""
+        """Map a copy in a temporary file, deleted once unmapped. On failure, return ``content``."""
         name = f"{_PAGE_FILE}-{uuid4().hex}"
         try:
             if not self._reserve(name, content.nbytes):

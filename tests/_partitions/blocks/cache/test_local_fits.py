@@ -128,7 +128,7 @@ def test_the_diagnosis_says_how_much_memory_would_have_been_enough(rows, fill_me
     assert not LogisticRegression().fit(rows.X, rows.y).diagnose()
     fill_memory()
     (finding,) = LogisticRegression().fit(rows.X, rows.y).diagnose()
-    assert re.search(r"worked from disk .* about [\d.]+ GB of memory", finding.evidence)
+    assert re.search(r"worked from disk .* about [\d.]+ [MG]iB of memory", finding.evidence)
 
 
 @pytest.mark.slow
