@@ -182,7 +182,7 @@ test-lowest: kernels $(LOWEST)/.stamp
 # The main branches of the libraries whose internals we use, built anew each time. This needs micromamba.
 # The overrides lift the bounds of pyproject.toml, so that the dependencies are those of the newest releases.
 UPSTREAM_REPOSITORIES := dask/dask dask/distributed scikit-learn/scikit-learn
-RECOVERY_TESTS := tests/_compat tests/on_clusters/faults tests/on_clusters/jobs
+RECOVERY_TESTS := tests/_utils/compat tests/on_clusters/faults tests/on_clusters/jobs
 test-upstream: kernels $(VENV)/.stamp-dev
 	rm -rf $(UPSTREAM)
 	micromamba create -q -y -p "$(CURDIR)/$(UPSTREAM)" -c conda-forge python=$(NEWEST_PYTHON) cxx-compiler
@@ -195,7 +195,7 @@ test-upstream: kernels $(VENV)/.stamp-dev
 	  $(call run-tests,$(UPSTREAM),slow,-n 3 $(RECOVERY_TESTS)) && exit $$quick
 
 # $(call copy-package,FOLDER) makes a copy of the package, for other modules than those of the checkout.
-copy-package = rm -rf $(1) && mkdir -p $(1) && cp -R dask_dml $(1) && rm -f $(1)/dask_dml/_kernels/*.so
+copy-package = rm -rf $(1) && mkdir -p $(1) && cp -R dask_dml $(1) && rm -f $(1)/dask_dml/_math/kernels/*.so
 
 # Python itself is not built with the sanitizers, so their library must be loaded first. Its `new` ends
 # the process instead of throwing, so one test cannot run. A report is only seen with --capture=sys.
@@ -203,21 +203,21 @@ SANITIZE = PYTHONPATH="$(CURDIR)/$(SANITIZED):$(CURDIR)/tests/fuzzing" PYTHONSAF
   LD_PRELOAD="$$(g++ -print-file-name=libasan.so) $$(g++ -print-file-name=libstdc++.so)" \
   ASAN_OPTIONS=detect_leaks=0:allocator_may_return_null=1:handle_abort=1 UBSAN_OPTIONS=print_stacktrace=1
 run-sanitized-tests = $(SANITIZE) $(call PYTEST,$(VENV),not slow,--capture=sys -k 'not lack_of_memory' $(1))
-FAMILY_TESTS := tests/_numerics/loss tests/_numerics/matrix tests/_solvers/linear_sums tests/cluster \
+FAMILY_TESTS := tests/_math/loss tests/_math/matrix tests/_engine/solvers/linear_sums tests/cluster \
   tests/ensemble tests/recommendation $(patsubst %,tests/linear_model/test_%.py,categorical sgd sparse working_sets)
 test-sanitizers: $(VENV)/.stamp-dev
 	$(call copy-package,$(SANITIZED))
-	$(call build-kernels,sanitize,--output $(SANITIZED)/dask_dml/_kernels,CXX=g++)
-	$(SANITIZE) $(BIN)/python -c 'from dask_dml import _kernels; assert "$(SANITIZED)" in _kernels.__file__'
-	DASK_DML__INSTRUCTION_SET=baseline PYTHONMALLOC=malloc $(call run-sanitized-tests,tests/_kernels)
-	$(call run-sanitized-tests,tests/_kernels $(FAMILY_TESTS))
+	$(call build-kernels,sanitize,--output $(SANITIZED)/dask_dml/_math/kernels,CXX=g++)
+	$(SANITIZE) $(BIN)/python -c 'from dask_dml._math import kernels; assert "$(SANITIZED)" in kernels.__file__'
+	DASK_DML__INSTRUCTION_SET=baseline PYTHONMALLOC=malloc $(call run-sanitized-tests,tests/_math/kernels)
+	$(call run-sanitized-tests,tests/_math/kernels $(FAMILY_TESTS))
 	$(SANITIZE) OMP_NUM_THREADS=1 $(BIN)/python tests/fuzzing/run.py saved_files --attempts 200
 
 # The sanitizer needs fixed addresses, and does not survive a fork.
 RACES := build/races
 test-races: $(VENV)/.stamp-dev
 	$(call copy-package,$(RACES))
-	$(call build-kernels,build,--output $(RACES)/dask_dml/_kernels,CXX=g++ CXXFLAGS='-fsanitize=thread -O1 -g1')
+	$(call build-kernels,build,--output $(RACES)/dask_dml/_math/kernels,CXX=g++ CXXFLAGS='-fsanitize=thread -O1 -g1')
 	PYTHONPATH="$(CURDIR)/$(RACES)" PYTHONSAFEPATH=1 OPENBLAS_NUM_THREADS=1 \
 	  TSAN_OPTIONS=halt_on_error=1:ignore_noninstrumented_modules=1 \
 	  setarch -R env LD_PRELOAD="$$(g++ -print-file-name=libtsan.so)" \
@@ -233,7 +233,7 @@ define cross-build
 tests/platforms/$(1).sh $(PLATFORMS)/$(1) $(PLATFORMS)/pins.txt
 $(call copy-package,$(PLATFORMS)/$(1)/package)
 $(call build-kernels,build,--platform $(2) --include $(PLATFORMS)/$(1)/$(3) \
-  --output $(PLATFORMS)/$(1)/package/dask_dml/_kernels,$(4))
+  --output $(PLATFORMS)/$(1)/package/dask_dml/_math/kernels,$(4))
 endef
 
 # These need Debian on x86-64 and micromamba, and root unless wine, qemu-user and the cross compiler are
@@ -273,7 +273,7 @@ coverage: kernels $(NEWEST)/.stamp
 	$(NEWEST)/bin/coverage html --quiet
 	$(NEWEST)/bin/coverage report
 
-CPP_FILES = $(shell find dask_dml/_kernels -name '[!.]*.cpp' -o -name '[!.]*.h')
+CPP_FILES = $(shell find dask_dml/_math/kernels -name '[!.]*.cpp' -o -name '[!.]*.h')
 lint: $(VENV)/.stamp-dev $(BIN)/clang-format
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
@@ -331,5 +331,5 @@ bench: kernels $(VENV)/.stamp-dev $(VENV)/.stamp-fine-tuning $(PEERS)/.stamp
 
 clean:
 	rm -rf $(VENV) $(PEERS) $(TRIAL) $(NEWEST) $(LOWEST) $(UPSTREAM) $(DEPLOYMENTS) $(PLATFORMS) $(NODE_MODULES) .coverage htmlcov build dist *.egg-info docs/_build docs/generated .mypy_cache .ruff_cache .pytest_cache .hypothesis
-	rm -f dask_dml/_kernels/*.so dask_dml/_kernels/*.pyd
+	rm -f dask_dml/_math/kernels/*.so dask_dml/_math/kernels/*.pyd
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

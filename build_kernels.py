@@ -1,4 +1,4 @@
-"""Compiles the C++ kernels in dask_dml/_kernels, for setup.py and for the Makefile.
+"""Compiles the C++ kernels in dask_dml/_math/kernels, for setup.py and for the Makefile.
 
 The compiler is CXX or the system's, if that is gcc 9, clang 10 or later. Otherwise, and always for
 Windows, it is the clang of the package ziglang. CXXFLAGS and LDFLAGS apply, except where they would
@@ -33,7 +33,7 @@ from tempfile import TemporaryDirectory
 logger = logging.getLogger("build_kernels")
 
 ROOT = Path(__file__).resolve().parent
-KERNELS = ROOT / "dask_dml" / "_kernels"
+KERNELS = ROOT / "dask_dml" / "_math" / "kernels"
 CACHE = ROOT / "build" / "kernels"
 ZIG = "ziglang>=0.17,<0.18"
 N_JOBS = min(os.cpu_count() or 1, 8)  # A container may see many cores, but have little memory.

@@ -44,7 +44,9 @@ except BuildError as error:
     sys.exit(f"error: {error}")
 
 setup(
-    ext_modules=[Extension(f"dask_dml._kernels.{name}", sources=[]) for name in TARGET.modules],
+    ext_modules=[
+        Extension(f"dask_dml._math.kernels.{name}", sources=[]) for name in TARGET.modules
+    ],
     cmdclass={"build": BuildAfresh, "build_ext": BuildKernels},
     setup_requires=list_requirements(TARGET),
     options={"bdist_wheel": {"py_limited_api": "cp311"}},

@@ -10,6 +10,6 @@ if "dask.cli" not in sys.modules:
     import dask.array  # noqa: F401
     import distributed  # noqa: F401
 
-    from dask_dml._compat import dask_forks  # noqa: F401
+    from dask_dml._utils.compat import dask_forks  # noqa: F401
 
 __getattr__, __dir__, __all__ = attach_stub(__name__, __file__)

@@ -11,7 +11,7 @@ from dask_dml.errors import IncompatibleError
 from dask_dml.preprocessing import TableVectorizer
 
 if TYPE_CHECKING:
-    from dask_dml._runtime.runtime import Runtime
+    from dask_dml._call.runtime.runtime import Runtime
 
 
 def tabular_pipeline(

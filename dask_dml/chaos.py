@@ -17,7 +17,6 @@ from typing import Any, NamedTuple, Self
 from dask.tokenize import tokenize
 from distributed import Client
 
-from dask_dml._compat.distributed import fetch_workers, is_connected
 from dask_dml._distributed.audit.corruption import (
     Corruption,
     end_corruption,
@@ -25,6 +24,7 @@ from dask_dml._distributed.audit.corruption import (
     start_corruption,
 )
 from dask_dml._faults.python_versions import check_cluster_python
+from dask_dml._utils.compat.distributed import fetch_workers, is_connected
 from dask_dml._utils.threads import repeating
 from dask_dml.errors import ClusterError
 

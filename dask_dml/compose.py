@@ -18,29 +18,16 @@ from sklearn.preprocessing import FunctionTransformer
 from sklearn.utils.metadata_routing import process_routing
 from sklearn.utils.validation import validate_data
 
-from dask_dml._compat.sklearn import get_output_library
-from dask_dml._inputs.containers import container_of
-from dask_dml._inputs.raw_input import read_stored_table
-from dask_dml._inputs.set_output import in_container, names_out
-from dask_dml._inputs.transformer_input import FrameInput, LazyInput, SummarizedInput
-from dask_dml._monitoring.stages import track_call
-from dask_dml._numerics.matrix.categorical import CategoricalBlock, expand_codes
-from dask_dml._numerics.matrix.sampling import choose_rows, rank_rows
-from dask_dml._partitions.collections.base_dataset import BaseDataset
-from dask_dml._partitions.collections.compute import snapshot_function
-from dask_dml._partitions.collections.conversion import is_frame, open_single_target
-from dask_dml._partitions.collections.dask_frames import (
+from dask_dml._call.monitoring.stages import track_call
+from dask_dml._data.collections.base_dataset import BaseDataset
+from dask_dml._data.collections.compute import snapshot_function
+from dask_dml._data.collections.conversion import is_frame, open_single_target
+from dask_dml._data.collections.dask_frames import (
     get_meta,
     map_partitions,
     unchanged,
 )
-from dask_dml._partitions.values.origins import (
-    attach_record,
-    format_origins,
-    get_learned_record,
-    parse_origins,
-)
-from dask_dml._tables.encoding.branches import (
+from dask_dml._data.encoding.branches import (
     BlockFormat,
     BranchOutput,
     has_integers,
@@ -50,10 +37,23 @@ from dask_dml._tables.encoding.branches import (
     stack_codes,
     stack_frames,
 )
-from dask_dml._tables.encoding.encoders import NamedBlock
-from dask_dml._tables.encoding.summarize import Summarizer
-from dask_dml._tables.readers.file_schema import CsvOptions
-from dask_dml._tables.readers.read_frame import get_csv_options
+from dask_dml._data.encoding.encoders import NamedBlock
+from dask_dml._data.encoding.summarize import Summarizer
+from dask_dml._data.inputs.containers import container_of
+from dask_dml._data.inputs.raw_input import read_stored_table
+from dask_dml._data.inputs.set_output import in_container, names_out
+from dask_dml._data.inputs.transformer_input import FrameInput, LazyInput, SummarizedInput
+from dask_dml._data.readers.file_schema import CsvOptions
+from dask_dml._data.readers.read_frame import get_csv_options
+from dask_dml._data.values.origins import (
+    attach_record,
+    format_origins,
+    get_learned_record,
+    parse_origins,
+)
+from dask_dml._math.matrix.categorical import CategoricalBlock, expand_codes
+from dask_dml._math.matrix.sampling import choose_rows, rank_rows
+from dask_dml._utils.compat.sklearn import get_output_library
 from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml._utils.objects import has_our_base, join_reprs, without_none
 from dask_dml._utils.pipelines import flatten_pipeline, is_identity
@@ -337,7 +337,7 @@ class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
         returns_frame = table.given_as == "frame" or get_output_library(self) != "default"
         keeps_integers = returns_frame and any(map(has_integers, metas))
         if layout == "dense" and (keeps_integers or any(map(has_non_numeric_values, metas))):
-            from dask_dml._compat.dask import mark_features
+            from dask_dml._utils.compat.dask import mark_features
 
             return mark_features(join_as_table(outputs, names), table.lengths, table.dataset)
         joined = join_as_blocks(outputs, layout)

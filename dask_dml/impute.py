@@ -14,15 +14,15 @@ from numpy.typing import ArrayLike, DTypeLike, NDArray
 from sklearn.base import OneToOneFeatureMixin
 from sklearn.utils.validation import validate_data
 
-from dask_dml._inputs.rows import Rows, open_rows
-from dask_dml._numerics.matrix.statistics import column_statistics
-from dask_dml._partitions.collections.base_dataset import BaseDataset
-from dask_dml._partitions.collections.compute import compute_sum
-from dask_dml._partitions.collections.raw_columns import Category, RawColumns, drop_blank
-from dask_dml._partitions.values.dtypes import float_type
-from dask_dml._partitions.values.plain_values import as_pandas, check_numeric
-from dask_dml._runtime.party_sums import open_party_sums
-from dask_dml._tables.encoding.surrogate import SurrogateSample, reduce_known
+from dask_dml._call.runtime.party_sums import open_party_sums
+from dask_dml._data.collections.base_dataset import BaseDataset
+from dask_dml._data.collections.compute import compute_sum
+from dask_dml._data.collections.raw_columns import Category, RawColumns, drop_blank
+from dask_dml._data.encoding.surrogate import SurrogateSample, reduce_known
+from dask_dml._data.inputs.rows import Rows, open_rows
+from dask_dml._data.values.dtypes import float_type
+from dask_dml._data.values.plain_values import as_pandas, check_numeric
+from dask_dml._math.matrix.statistics import column_statistics
 from dask_dml.errors import IncompatibleError
 from dask_dml.preprocessing._base import LazyTransformer, plain_text
 from dask_dml.preprocessing._input import as_matrix

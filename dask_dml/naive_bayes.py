@@ -16,27 +16,27 @@ from scipy.special import log_softmax, softmax
 from sklearn import naive_bayes
 from sklearn.utils.validation import check_is_fitted
 
-from dask_dml import _kernels
+from dask_dml._call.runtime.runtime import Runtime
+from dask_dml._call.runtime.supervision import supervised
+from dask_dml._data.collections.column_sums import ColumnSum
+from dask_dml._data.collections.compute import compute
+from dask_dml._data.collections.conversion import check_finite, unwrap_if_array
+from dask_dml._data.collections.coordinates import read_coordinates
+from dask_dml._data.collections.dask_arrays import RowArray, refuse_extra_dimensions
+from dask_dml._data.collections.dask_frames import as_predictions
+from dask_dml._data.inputs.coordinates import check_coordinates, remember_coordinates
+from dask_dml._data.inputs.rows import open_rows
 from dask_dml._engine.class_sums import (
     ClassQuery,
     compute_class_moments,
     compute_class_totals,
 )
 from dask_dml._engine.data_summary import DataSummary
-from dask_dml._inputs.coordinates import check_coordinates, remember_coordinates
-from dask_dml._inputs.rows import open_rows
-from dask_dml._numerics.matrix.categorical import expand_codes
-from dask_dml._numerics.matrix.moments import dense_pieces
-from dask_dml._numerics.matrix.operations import BlockMatrix
-from dask_dml._numerics.matrix.statistics import Moments
-from dask_dml._partitions.collections.column_sums import ColumnSum
-from dask_dml._partitions.collections.compute import compute
-from dask_dml._partitions.collections.conversion import check_finite, unwrap_if_array
-from dask_dml._partitions.collections.coordinates import read_coordinates
-from dask_dml._partitions.collections.dask_arrays import RowArray, refuse_extra_dimensions
-from dask_dml._partitions.collections.dask_frames import as_predictions
-from dask_dml._runtime.runtime import Runtime
-from dask_dml._runtime.supervision import supervised
+from dask_dml._math import kernels
+from dask_dml._math.matrix.categorical import expand_codes
+from dask_dml._math.matrix.moments import dense_pieces
+from dask_dml._math.matrix.operations import BlockMatrix
+from dask_dml._math.matrix.statistics import Moments
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml._utils.param_validation import NotNegative, with_parameters
@@ -308,7 +308,7 @@ def _sum_standardized_squares(X: BlockMatrix, means: Array, variances: Array) ->
         sums = np.empty((len(X), len(means)))
         by_class = np.ascontiguousarray(means), np.ascontiguousarray(1.0 / variances)
         for rows, piece in dense_pieces(X, 1):
-            _kernels.sum_standardized_squares(piece, *by_class, sums[rows])
+            kernels.sum_standardized_squares(piece, *by_class, sums[rows])
         return sums
     # For sparse X, use (x - m)^2 = x^2 - 2xm + m^2, which keeps X sparse.
     terms_with_x = X.power(2) @ (1.0 / variances).T - X @ (2.0 * means / variances).T

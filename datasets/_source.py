@@ -12,8 +12,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml._storage.zarr.dataset import Dataset
-from dask_dml._storage.zarr.write_dataset import write_dataset
+from dask_dml._data.zarr.dataset import Dataset
+from dask_dml._data.zarr.write_dataset import write_dataset
 from dask_dml.errors import IngestError
 
 TEST_FRACTION = 0.2

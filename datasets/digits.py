@@ -7,7 +7,7 @@ import os
 import numpy as np
 from sklearn.datasets import load_digits
 
-from dask_dml._storage.zarr.dataset import Dataset
+from dask_dml._data.zarr.dataset import Dataset
 
 from ._source import Split, draw_test_mask, write_split
 

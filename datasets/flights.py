@@ -14,9 +14,9 @@ import dask.dataframe as dd
 import numpy as np
 import pandas as pd
 
+from dask_dml._data.write_tables import write_tables
+from dask_dml._data.zarr.commit import atomic_path
 from dask_dml._faults.client import ignoring_cluster
-from dask_dml._storage.zarr.commit import atomic_path
-from dask_dml._tables.write_tables import write_tables
 from dask_dml.errors import StoreExistsError
 from dask_dml.preprocessing import TableVectorizer
 

@@ -12,7 +12,7 @@ import numpy as np
 import pandas as pd
 from scipy import sparse
 
-from dask_dml._storage.zarr.dataset import Dataset
+from dask_dml._data.zarr.dataset import Dataset
 
 from ._source import Split, draw_test_mask, package_folder, write_split
 

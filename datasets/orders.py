@@ -17,7 +17,7 @@ import numpy as np
 import pandas as pd
 from numpy.typing import NDArray
 
-from dask_dml._numerics.matrix.categorical import CategoricalBlock
+from dask_dml._math.matrix.categorical import CategoricalBlock
 
 from .synthetic import make_lazy_arrays, random_generator
 

@@ -16,7 +16,7 @@ from support.tables import count_reads, make_visits
 
 import dask_dml as dml
 from dask_dml import compose, impute, preprocessing
-from dask_dml._numerics.matrix.categorical import CategoricalBlock
+from dask_dml._math.matrix.categorical import CategoricalBlock
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.feature_extraction.text import CountVectorizer
 from dask_dml.linear_model import LinearRegression, LogisticRegression

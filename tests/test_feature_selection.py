@@ -18,8 +18,8 @@ from support.counted_partitions import CountedPartitions
 from support.pipelines import measure_difference, predict
 
 import dask_dml as dml
-from dask_dml._numerics.matrix.categorical import CategoricalBlock, expand_codes
-from dask_dml._numerics.matrix.operations import as_dense
+from dask_dml._math.matrix.categorical import CategoricalBlock, expand_codes
+from dask_dml._math.matrix.operations import as_dense
 from dask_dml.compose import make_column_transformer
 from dask_dml.ensemble import RandomForestClassifier
 from dask_dml.errors import DataError, IncompatibleError

@@ -7,7 +7,7 @@ on:
     paths:
       - .github/workflows/wheels.yml
       - build_kernels.py
-      - dask_dml/_kernels/**
+      - dask_dml/_math/kernels/**
       - pyproject.toml
       - setup.py
   workflow_dispatch:

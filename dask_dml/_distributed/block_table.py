@@ -22,6 +22,17 @@ from dask.typing import Key
 from dask.utils import format_bytes
 from distributed import Client, Future
 
+from dask_dml._data.blocks.block_source import (
+    WHOLE,
+    BlockLoader,
+    DaskSource,
+    RawBlock,
+    RowRange,
+    Source,
+    slice_loader,
+)
+from dask_dml._data.blocks.cache.fit_cache import FitCache
+from dask_dml._data.blocks.parties.access import packing_for_any_worker
 from dask_dml._distributed.chunk_loaders import ChunkLoaders
 from dask_dml._distributed.context import ClusterContext
 from dask_dml._distributed.loading import (
@@ -37,17 +48,6 @@ from dask_dml._distributed.tasks import keep_value
 from dask_dml._engine.held_chunks import BlockRequest, ChunkSpec, HeldChunk
 from dask_dml._engine.query import EVERYTHING
 from dask_dml._faults.client import wait_for_futures
-from dask_dml._partitions.blocks.block_source import (
-    WHOLE,
-    BlockLoader,
-    DaskSource,
-    RawBlock,
-    RowRange,
-    Source,
-    slice_loader,
-)
-from dask_dml._partitions.blocks.cache.fit_cache import FitCache
-from dask_dml._partitions.blocks.parties.access import packing_for_any_worker
 from dask_dml._utils.objects import group_by, without_keys, without_none
 from dask_dml._utils.worker_memory import MemoryBudget
 from dask_dml.errors import ClusterError

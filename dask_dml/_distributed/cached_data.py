@@ -14,17 +14,17 @@ from dask.typing import Key
 from distributed import futures_of
 from numpy.typing import NDArray
 
+from dask_dml._data.blocks.block_source import RawBlock
+from dask_dml._data.blocks.cache.fit_cache import FitCache
+from dask_dml._data.blocks.cache.store import CacheReport
+from dask_dml._data.blocks.parties.access import packing_for_any_worker
+from dask_dml._data.collections.compute import compute_tasks
+from dask_dml._data.collections.row_order import check_row_order
+from dask_dml._data.inputs.containers import Lazy, open_if_lazy
+from dask_dml._data.inputs.rows import open_rows
 from dask_dml._distributed.loading import make_load_task, split_graph
 from dask_dml._engine.held_chunks import ChunkSpec, HeldChunk
 from dask_dml._faults.scope import Scope, using_cluster
-from dask_dml._inputs.containers import Lazy, open_if_lazy
-from dask_dml._inputs.rows import open_rows
-from dask_dml._partitions.blocks.block_source import RawBlock
-from dask_dml._partitions.blocks.cache.fit_cache import FitCache
-from dask_dml._partitions.blocks.cache.store import CacheReport
-from dask_dml._partitions.blocks.parties.access import packing_for_any_worker
-from dask_dml._partitions.collections.compute import compute_tasks
-from dask_dml._partitions.collections.row_order import check_row_order
 from dask_dml._utils.batches import iter_batches
 from dask_dml._utils.objects import group_by
 from dask_dml._utils.packing import in_one_layer, pack_tasks

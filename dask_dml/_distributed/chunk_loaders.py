@@ -15,13 +15,7 @@ from dask.delayed import Delayed
 from dask.typing import Key
 from distributed import Future, futures_of
 
-from dask_dml._compat.distributed import address_of
-from dask_dml._distributed.context import ClusterContext
-from dask_dml._distributed.loading import (
-    MAX_ANCESTORS,
-)
-from dask_dml._distributed.placement import BlockPlacement
-from dask_dml._partitions.blocks.block_source import (
+from dask_dml._data.blocks.block_source import (
     WHOLE,
     BlockLoader,
     ChunkSlice,
@@ -35,7 +29,13 @@ from dask_dml._partitions.blocks.block_source import (
     needs_scheduler,
     slice_loader,
 )
-from dask_dml._partitions.blocks.shared_tasks import is_worth_sharing, select_shared_tasks
+from dask_dml._data.blocks.shared_tasks import is_worth_sharing, select_shared_tasks
+from dask_dml._distributed.context import ClusterContext
+from dask_dml._distributed.loading import (
+    MAX_ANCESTORS,
+)
+from dask_dml._distributed.placement import BlockPlacement
+from dask_dml._utils.compat.distributed import address_of
 from dask_dml._utils.objects import without_keys, without_none
 from dask_dml.errors import ClusterError
 

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from dask.typing import Key
 from distributed import Client, Future, Worker, WorkerPlugin, get_worker
 
-from dask_dml._compat.distributed import gather_shielded
 from dask_dml._faults.worker_plugins import ensure_plugin
+from dask_dml._utils.compat.distributed import gather_shielded
 from dask_dml.errors import ClusterError
 
 

@@ -8,7 +8,6 @@ from dataclasses import dataclass
 
 from distributed import Client
 
-from dask_dml._compat.distributed import shorten_batch_interval
 from dask_dml._distributed.link import ClientLink, measure_link
 from dask_dml._distributed.tasks import TaskSubmitter
 from dask_dml._distributed.worker_registry import WorkerRegistry
@@ -16,6 +15,7 @@ from dask_dml._engine.job_context import current_driver
 from dask_dml._faults.monitor_client import FaultLog, MonitorClient
 from dask_dml._faults.policy import FaultPolicy
 from dask_dml._faults.scope import Scope
+from dask_dml._utils.compat.distributed import shorten_batch_interval
 
 
 @dataclass(frozen=True, eq=False)

@@ -10,6 +10,8 @@ from typing import Any, TypeVar
 
 from distributed import Client, Future
 
+from dask_dml._data.blocks.block_source import Source
+from dask_dml._data.blocks.cache.fit_cache import FitCache
 from dask_dml._distributed.block_table import BlockTable
 from dask_dml._distributed.context import get_driver_host, open_context
 from dask_dml._distributed.dispatcher import Dispatcher
@@ -21,6 +23,7 @@ from dask_dml._distributed.round import ClusterRound
 from dask_dml._distributed.rpc import MAX_REQUEST_BYTES, RPCClient, RPCResult, serve_rpcs
 from dask_dml._distributed.tasks import Shard, new_run_id
 from dask_dml._distributed.timings import RoundTimings
+from dask_dml._distributed.topologies.runner import NetworkHandle
 from dask_dml._distributed.vertical_partitions import VerticalDispatcher
 from dask_dml._distributed.worker_registry import WorkerRegistry
 from dask_dml._engine.executor import ChainQuery, Executor, RoundResult, check_aggregate
@@ -31,9 +34,6 @@ from dask_dml._faults.policy import FaultPolicy
 from dask_dml._faults.recovery.retries import straggler_limit_s
 from dask_dml._faults.scope import Scope, current_policy
 from dask_dml._faults.worker_demand import claim_cluster
-from dask_dml._partitions.blocks.block_source import Source
-from dask_dml._partitions.blocks.cache.fit_cache import FitCache
-from dask_dml._topologies.runner import NetworkHandle
 from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml.errors import DaskDMLError
 

@@ -8,10 +8,10 @@ from typing import Any
 
 from distributed import Client, Future
 
-from dask_dml._compat.distributed import gather_shielded, in_loop
 from dask_dml._distributed.confidential import ResultLostError, fetch_content
 from dask_dml._distributed.context import ClusterContext
 from dask_dml._faults.client import wait_in_loop
+from dask_dml._utils.compat.distributed import gather_shielded, in_loop
 
 # The results of some tasks, or the error of one. This is decided once, in the client's event loop,
 # since the status of a future can change between any two lines of another thread.

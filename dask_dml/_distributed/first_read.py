@@ -24,13 +24,7 @@ from dask.task_spec import GraphNode, List, Task, TaskRef
 from dask.typing import Key
 from distributed import Client, futures_of
 
-from dask_dml._compat.distributed import allow_sending
-from dask_dml._distributed.loading import annotations_of, can_keep_inputs, split_graph
-from dask_dml._distributed.worker_registry import avoiding_faulty_workers
-from dask_dml._engine.held_chunks import ChunkSpec, Fields, HeldChunk
-from dask_dml._faults.scope import using_cluster
-from dask_dml._numerics.matrix.operations import matrix_nbytes
-from dask_dml._partitions.blocks.block_source import (
+from dask_dml._data.blocks.block_source import (
     DaskSource,
     GraphLoader,
     LoadedChunks,
@@ -38,14 +32,20 @@ from dask_dml._partitions.blocks.block_source import (
     has_varying_rows,
     merge_graphs,
 )
-from dask_dml._partitions.blocks.cache.fit_cache import FitCache
-from dask_dml._partitions.blocks.parties.access import packing_for_any_worker
-from dask_dml._partitions.collections.compute import compute_tasks, to_parts
-from dask_dml._partitions.collections.dask_arrays import (
+from dask_dml._data.blocks.cache.fit_cache import FitCache
+from dask_dml._data.blocks.parties.access import packing_for_any_worker
+from dask_dml._data.collections.compute import compute_tasks, to_parts
+from dask_dml._data.collections.dask_arrays import (
     select_item,
     with_whole_samples,
 )
-from dask_dml._partitions.values.masks import undo_filling
+from dask_dml._data.values.masks import undo_filling
+from dask_dml._distributed.loading import annotations_of, can_keep_inputs, split_graph
+from dask_dml._distributed.worker_registry import avoiding_faulty_workers
+from dask_dml._engine.held_chunks import ChunkSpec, Fields, HeldChunk
+from dask_dml._faults.scope import using_cluster
+from dask_dml._math.matrix.operations import matrix_nbytes
+from dask_dml._utils.compat.distributed import allow_sending
 from dask_dml._utils.objects import without_keys
 from dask_dml._utils.packing import as_layered, count_packed_bytes, in_one_layer, pack_tasks
 

@@ -18,7 +18,7 @@ from weakref import WeakKeyDictionary
 from distributed import Client
 from distributed.comm import get_address_host_port
 
-from dask_dml._compat.distributed import (
+from dask_dml._utils.compat.distributed import (
     call_handler,
     call_scheduler,
     connection_pool,

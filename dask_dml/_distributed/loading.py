@@ -22,11 +22,7 @@ from dask.task_spec import DataNode, GraphNode, Task, TaskRef
 from dask.typing import Key
 from distributed import get_worker
 
-from dask_dml._compat.distributed import convert_legacy_graph, dask_deserialize, dask_serialize
-from dask_dml._engine.held_chunks import BlockRequest, ChunkLostError, ChunkSpec, HeldChunk
-from dask_dml._engine.query import EVERYTHING
-from dask_dml._faults.policy import ANNOTATIONS
-from dask_dml._partitions.blocks.block_source import (
+from dask_dml._data.blocks.block_source import (
     WHOLE,
     BlockLoader,
     ChunkSlice,
@@ -38,9 +34,17 @@ from dask_dml._partitions.blocks.block_source import (
     needs_scheduler,
     slice_loader,
 )
-from dask_dml._partitions.blocks.parties.access import granting_access
-from dask_dml._partitions.blocks.parties.sealed import Sealed, unseal
-from dask_dml._partitions.collections.compute import INLINE_BYTES
+from dask_dml._data.blocks.parties.access import granting_access
+from dask_dml._data.blocks.parties.sealed import Sealed, unseal
+from dask_dml._data.collections.compute import INLINE_BYTES
+from dask_dml._engine.held_chunks import BlockRequest, ChunkLostError, ChunkSpec, HeldChunk
+from dask_dml._engine.query import EVERYTHING
+from dask_dml._faults.policy import ANNOTATIONS
+from dask_dml._utils.compat.distributed import (
+    convert_legacy_graph,
+    dask_deserialize,
+    dask_serialize,
+)
 from dask_dml._utils.objects import without_none
 from dask_dml.errors import IncompatibleError
 

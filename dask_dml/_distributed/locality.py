@@ -27,15 +27,7 @@ import dask
 from dask.utils import format_bytes, parse_bytes
 from distributed import Client
 
-from dask_dml._compat.distributed import in_loop, runs_its_workers
-from dask_dml._distributed.loading import annotations_of
-from dask_dml._distributed.tasks import keep_value
-from dask_dml._distributed.worker_registry import WorkerRegistry
-from dask_dml._faults.client import current_client, is_in_task, wait_for_futures
-from dask_dml._faults.policy import Restriction
-from dask_dml._faults.scope import using_cluster
-from dask_dml._faults.shortage import WORKER_WAIT_S
-from dask_dml._partitions.blocks.block_source import (
+from dask_dml._data.blocks.block_source import (
     BlockLoader,
     DaskSource,
     RawBlock,
@@ -44,9 +36,17 @@ from dask_dml._partitions.blocks.block_source import (
     make_raw_block,
     slice_block,
 )
-from dask_dml._partitions.collections.chunking import MIN_PARTS
-from dask_dml._partitions.collections.dask_arrays import advise_rechunking
+from dask_dml._data.collections.chunking import MIN_PARTS
+from dask_dml._data.collections.dask_arrays import advise_rechunking
+from dask_dml._distributed.loading import annotations_of
+from dask_dml._distributed.tasks import keep_value
+from dask_dml._distributed.worker_registry import WorkerRegistry
+from dask_dml._faults.client import current_client, is_in_task, wait_for_futures
+from dask_dml._faults.policy import Restriction
+from dask_dml._faults.scope import using_cluster
+from dask_dml._faults.shortage import WORKER_WAIT_S
 from dask_dml._utils.batches import split_by_lengths
+from dask_dml._utils.compat.distributed import in_loop, runs_its_workers
 from dask_dml._utils.config import read_setting
 from dask_dml._utils.packing import as_layered, pack_graph
 from dask_dml._utils.resources import free_memory_bytes, n_cores

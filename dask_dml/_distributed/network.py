@@ -9,11 +9,16 @@ from contextlib import contextmanager, nullcontext
 
 from distributed.comm import get_address_host
 
-from dask_dml._compat.distributed import address_of, count_running_tasks, fetch_workers, get_ip
 from dask_dml._distributed.context import ClusterContext
-from dask_dml._topologies.runner import ClusterNetwork, NetworkHandle
+from dask_dml._distributed.topologies.runner import ClusterNetwork, NetworkHandle
 from dask_dml._transport.message import Message, decode_message, encode_message
 from dask_dml._transport.nats_broker import open_broker
+from dask_dml._utils.compat.distributed import (
+    address_of,
+    count_running_tasks,
+    fetch_workers,
+    get_ip,
+)
 from dask_dml.errors import ClusterError
 
 _KEY_BYTES = 32

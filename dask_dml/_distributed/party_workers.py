@@ -17,20 +17,20 @@ from dask.typing import Key
 from distributed import Client, Scheduler, SchedulerPlugin, Worker
 from distributed.comm import CommClosedError
 
-from dask_dml._compat.distributed import address_of
-from dask_dml._compat.scheduler import allow_worker
+from dask_dml._data.blocks.parties.access import granting_access
+from dask_dml._data.blocks.parties.sealed import PartyGraph
+from dask_dml._data.parties.join import PartyReader
+from dask_dml._data.zarr.dataset import Dataset, lock_dataset, open_party_dataset
+from dask_dml._data.zarr.locations import is_process_local, resolve_location
+from dask_dml._data.zarr.owned_store import in_memory_error
 from dask_dml._distributed.worker_registry import WorkerRegistry
 from dask_dml._faults.client import SCHEDULER_ERRORS
 from dask_dml._faults.policy import FaultPolicy
 from dask_dml._faults.scope import Scope, using_cluster
 from dask_dml._faults.shortage import OPEN_THE_PORT, wait_for_workers
 from dask_dml._faults.worker_demand import claim_cluster
-from dask_dml._partitions.blocks.parties.access import granting_access
-from dask_dml._partitions.blocks.parties.sealed import PartyGraph
-from dask_dml._storage.parties.join import PartyReader
-from dask_dml._storage.zarr.dataset import Dataset, lock_dataset, open_party_dataset
-from dask_dml._storage.zarr.locations import is_process_local, resolve_location
-from dask_dml._storage.zarr.owned_store import in_memory_error
+from dask_dml._utils.compat.distributed import address_of
+from dask_dml._utils.compat.scheduler import allow_worker
 from dask_dml._utils.packing import as_layered, packed_import
 from dask_dml._utils.party_names import party_worker_addresses
 from dask_dml._utils.paths import without_secrets

@@ -6,6 +6,7 @@ import math
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 
+from dask_dml._data.blocks.block_source import DaskSource, Source
 from dask_dml._distributed.load_balancer import (
     WorkerSpeeds,
     assign_blocks,
@@ -15,7 +16,6 @@ from dask_dml._distributed.load_balancer import (
 )
 from dask_dml._distributed.tasks import Shard, TaskRecord
 from dask_dml._distributed.worker_registry import WorkerRegistry
-from dask_dml._partitions.blocks.block_source import DaskSource, Source
 from dask_dml._utils.objects import group_by, without_keys
 from dask_dml._utils.worker_memory import MemoryBudget
 

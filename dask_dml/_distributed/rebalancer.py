@@ -6,7 +6,6 @@ import statistics
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
-from dask_dml._compat.distributed import fetch_removal, fetch_workers
 from dask_dml._distributed.block_recovery import BlockRecovery
 from dask_dml._distributed.block_table import BlockTable
 from dask_dml._distributed.context import ClusterContext
@@ -14,7 +13,8 @@ from dask_dml._distributed.round import ClusterRound
 from dask_dml._distributed.tasks import TaskRecord
 from dask_dml._distributed.timings import RoundTimings
 from dask_dml._faults.fault_events import FaultEvent
-from dask_dml._html.formats import format_count
+from dask_dml._utils.compat.distributed import fetch_removal, fetch_workers
+from dask_dml._utils.html.formats import format_count
 from dask_dml._utils.objects import without_keys
 from dask_dml._utils.version import __version__
 

@@ -18,12 +18,7 @@ from typing import Any, Generic, TypeVar
 
 from distributed import Future, KilledWorker
 
-from dask_dml._compat.distributed import (
-    cancel_keys,
-    is_connected,
-    retry_key,
-)
-from dask_dml._compat.stdlib import wait
+from dask_dml._data.collections.compute import INLINE_BYTES
 from dask_dml._distributed.confidential import ResultLostError
 from dask_dml._distributed.context import ClusterContext
 from dask_dml._distributed.dispatcher import Dispatcher
@@ -44,7 +39,12 @@ from dask_dml._faults.recovery.retries import (
 )
 from dask_dml._faults.shortage import Shortage, ShortageTimer
 from dask_dml._faults.task_keys import attempt_of, block_of
-from dask_dml._partitions.collections.compute import INLINE_BYTES
+from dask_dml._utils.compat.distributed import (
+    cancel_keys,
+    is_connected,
+    retry_key,
+)
+from dask_dml._utils.compat.stdlib import wait
 from dask_dml.errors import FitError, NoWorkersError
 
 A = TypeVar("A", bound=Summable)

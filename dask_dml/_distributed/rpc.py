@@ -26,7 +26,16 @@ from typing import Any, NamedTuple
 from dask.typing import Key
 from distributed import Client, Future, Status, Worker
 
-from dask_dml._compat.distributed import (
+from dask_dml._data.blocks.cache.store import CacheReport
+from dask_dml._data.memory.buffer_manager import get_buffer_manager
+from dask_dml._distributed.shards import ShardInputs, evaluate_on_threads
+from dask_dml._distributed.tasks import FAN_OUT, FAN_OUT_BULKY, keep_value, split_branches
+from dask_dml._distributed.threads import call_like_task
+from dask_dml._engine.held_chunks import HeldChunk
+from dask_dml._engine.query import Query, ShardResult
+from dask_dml._engine.sums import TreeSum, count_bytes
+from dask_dml._faults.python_versions import tell_workers
+from dask_dml._utils.compat.distributed import (
     Serialize,
     call_handler,
     connection_pool,
@@ -37,16 +46,7 @@ from dask_dml._compat.distributed import (
     read_result,
     task_pool,
 )
-from dask_dml._compat.stdlib import wait
-from dask_dml._distributed.shards import ShardInputs, evaluate_on_threads
-from dask_dml._distributed.tasks import FAN_OUT, FAN_OUT_BULKY, keep_value, split_branches
-from dask_dml._distributed.threads import call_like_task
-from dask_dml._engine.held_chunks import HeldChunk
-from dask_dml._engine.query import Query, ShardResult
-from dask_dml._engine.sums import TreeSum, count_bytes
-from dask_dml._faults.python_versions import tell_workers
-from dask_dml._partitions.blocks.cache.store import CacheReport
-from dask_dml._partitions.memory.buffer_manager import get_buffer_manager
+from dask_dml._utils.compat.stdlib import wait
 from dask_dml._utils.packing import call_packed, pack_call, unpickle
 
 logger = logging.getLogger(__name__)

@@ -10,20 +10,20 @@ from dask.utils import format_bytes
 from distributed import Client, futures_of, wait
 from distributed.comm import get_address_host
 
-from dask_dml._distributed.loading import annotations_of
-from dask_dml._distributed.worker_registry import WorkerRegistry, avoiding_faulty_workers
-from dask_dml._faults.scope import current_policy, using_cluster
-from dask_dml._numerics.matrix.operations import is_memory_mapped
-from dask_dml._partitions.blocks.block_source import ArraySource, DaskSource, Source, dask_source
-from dask_dml._partitions.blocks.cache.fit_cache import FitCache
-from dask_dml._partitions.blocks.shuffle.by_tasks import shuffle_by_tasks
-from dask_dml._partitions.blocks.shuffle.in_memory import shuffle_in_memory
-from dask_dml._partitions.blocks.shuffle.plan import ShufflePlan
-from dask_dml._partitions.blocks.shuffle.through_cache import (
+from dask_dml._data.blocks.block_source import ArraySource, DaskSource, Source, dask_source
+from dask_dml._data.blocks.cache.fit_cache import FitCache
+from dask_dml._data.blocks.shuffle.by_tasks import shuffle_by_tasks
+from dask_dml._data.blocks.shuffle.in_memory import shuffle_in_memory
+from dask_dml._data.blocks.shuffle.plan import ShufflePlan
+from dask_dml._data.blocks.shuffle.through_cache import (
     count_piece_bytes,
     shuffle_through_cache,
 )
-from dask_dml._partitions.collections.dask_arrays import as_chunked_array
+from dask_dml._data.collections.dask_arrays import as_chunked_array
+from dask_dml._distributed.loading import annotations_of
+from dask_dml._distributed.worker_registry import WorkerRegistry, avoiding_faulty_workers
+from dask_dml._faults.scope import current_policy, using_cluster
+from dask_dml._math.matrix.operations import is_memory_mapped
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.packing import packed_tasks
 from dask_dml._utils.worker_memory import MemoryBudget

@@ -15,12 +15,12 @@ from dask.task_spec import GraphNode
 from dask.typing import Key as DaskKey
 from distributed import Client, Future
 
-from dask_dml._compat.distributed import allow_sending
+from dask_dml._data.blocks.cache.store import CacheReport
+from dask_dml._data.blocks.parties.sealed import CALL_AND_REVEAL, CALL_AND_SEAL, Sealed
 from dask_dml._faults.policy import Restriction
 from dask_dml._faults.task_keys import KEY_PREFIX
-from dask_dml._partitions.blocks.cache.store import CacheReport
-from dask_dml._partitions.blocks.parties.sealed import CALL_AND_REVEAL, CALL_AND_SEAL, Sealed
 from dask_dml._utils.batches import iter_batches
+from dask_dml._utils.compat.distributed import allow_sending
 from dask_dml._utils.packing import (
     CALL_PACKED,
     as_layered,

@@ -17,7 +17,7 @@ from typing import TypeVar
 
 from distributed import Reschedule, Worker, get_worker
 
-from dask_dml._compat.distributed import (
+from dask_dml._utils.compat.distributed import (
     count_executing,
     get_task_key,
     is_task_cancelled,

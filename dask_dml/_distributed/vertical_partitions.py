@@ -21,6 +21,7 @@ from typing import Any, TypeVar
 
 from distributed import Future, get_worker
 
+from dask_dml._data.blocks.parties.region_key import RegionKey, draw_region_keys
 from dask_dml._distributed.block_table import RECOMPUTE_S, BlockTable
 from dask_dml._distributed.context import ClusterContext
 from dask_dml._distributed.dispatcher import Dispatcher, SubmitTask
@@ -33,7 +34,6 @@ from dask_dml._engine.phases import Phases, TargetResult
 from dask_dml._engine.query import Block, Query
 from dask_dml._engine.sums import Node, Summable, TreeSum, count_bytes
 from dask_dml._faults.client import wait_for_futures
-from dask_dml._partitions.blocks.parties.region_key import RegionKey, draw_region_keys
 from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml._utils.typing import Array
 from dask_dml.errors import FitError, PreconditionerLostError

@@ -14,7 +14,6 @@ import dask
 from dask.utils import parse_bytes
 from distributed import Client, Worker
 
-from dask_dml._compat.distributed import address_of, fetch_workers, in_loop, run_via_scheduler
 from dask_dml._faults.client import require_synchronous
 from dask_dml._faults.policy import Restriction
 from dask_dml._faults.python_versions import check_cluster_python
@@ -27,6 +26,7 @@ from dask_dml._faults.shortage import (
     wait_for_workers,
 )
 from dask_dml._faults.worker_plugins import importer
+from dask_dml._utils.compat.distributed import address_of, fetch_workers, in_loop, run_via_scheduler
 from dask_dml._utils.objects import without_keys
 from dask_dml._utils.party_names import FEDERATIONS_KEY, party_worker_addresses
 from dask_dml._utils.version import __version__

@@ -263,7 +263,7 @@ class RecordStore(Protocol):
 
 
 class ReplicaStore(RecordStore, Protocol):
-    """Keeps records for the successor of a driver; see `dask_dml._jobs.replicas.Replicas`."""
+    """Keeps records for the successor of a driver; see `dask_dml._call.jobs.replicas.Replicas`."""
 
     restart: FaultEvent | None
 

@@ -15,6 +15,16 @@ from collections.abc import Callable, Mapping
 import numpy as np
 from numpy.typing import NDArray
 
+from dask_dml._data.zarr.atomic_write import remove_drafts
+from dask_dml._data.zarr.locations import (
+    StoreLocation,
+    iter_keys,
+    list_names,
+    remove,
+    resolve_location,
+)
+from dask_dml._data.zarr.overwrite import check_checkpoint_folder, check_replaceable
+from dask_dml._data.zarr.saved_arrays import load_arrays, save_arrays
 from dask_dml._engine.checkpoint import (
     MAX_COST_FRACTION,
     Checkpoint,
@@ -26,16 +36,6 @@ from dask_dml._engine.checkpoint import (
 from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.identity import FitIdentity, describe_differences
 from dask_dml._faults.fault_events import FaultEvent
-from dask_dml._storage.zarr.atomic_write import remove_drafts
-from dask_dml._storage.zarr.locations import (
-    StoreLocation,
-    iter_keys,
-    list_names,
-    remove,
-    resolve_location,
-)
-from dask_dml._storage.zarr.overwrite import check_checkpoint_folder, check_replaceable
-from dask_dml._storage.zarr.saved_arrays import load_arrays, save_arrays
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.config import resolve_path
 from dask_dml._utils.serialization import from_bytes, to_bytes

@@ -8,13 +8,13 @@ from typing import Any
 
 import numpy as np
 
+from dask_dml._data.blocks.parties.access import MIN_GROUP_ROWS
+from dask_dml._data.values.targets import TargetKind
 from dask_dml._engine.data_summary import DataSummary, aligned_weight, compute_block_summary
 from dask_dml._engine.query import Block, Query
 from dask_dml._engine.sums import SumRecord
-from dask_dml._numerics.matrix.operations import BlockMatrix, sum_columns, take_rows
-from dask_dml._numerics.matrix.statistics import Moments, compute_moments
-from dask_dml._partitions.blocks.parties.access import MIN_GROUP_ROWS
-from dask_dml._partitions.values.targets import TargetKind
+from dask_dml._math.matrix.operations import BlockMatrix, sum_columns, take_rows
+from dask_dml._math.matrix.statistics import Moments, compute_moments
 from dask_dml._utils.arrays import take_optional
 from dask_dml._utils.typing import Array
 from dask_dml.errors import IncompatibleError

@@ -15,21 +15,21 @@ import numpy as np
 import scipy.sparse
 from numpy.typing import NDArray
 
-from dask_dml import _kernels
+from dask_dml._data.blocks.parties.access import naming_party
+from dask_dml._data.values.targets import TargetKind, advise_on_text, read_weights
 from dask_dml._engine.identity import ContentHash
 from dask_dml._engine.phases import Phase, TargetResult
 from dask_dml._engine.query import Block, Query, Step
 from dask_dml._engine.sums import Summable
 from dask_dml._engine.working_set import select_used_columns
-from dask_dml._html.formats import format_count
-from dask_dml._numerics.matrix.categorical import CategoricalBlock, expand_codes
-from dask_dml._numerics.matrix.keyed import Keys, drop_empty_columns, merge_keys
-from dask_dml._numerics.matrix.operations import BlockMatrix, check_structure, longest_row
-from dask_dml._numerics.matrix.statistics import ColumnStatistics, Moments, compute_moments
-from dask_dml._partitions.blocks.parties.access import naming_party
-from dask_dml._partitions.values.targets import TargetKind, advise_on_text, read_weights
+from dask_dml._math import kernels
+from dask_dml._math.matrix.categorical import CategoricalBlock, expand_codes
+from dask_dml._math.matrix.keyed import Keys, drop_empty_columns, merge_keys
+from dask_dml._math.matrix.operations import BlockMatrix, check_structure, longest_row
+from dask_dml._math.matrix.statistics import ColumnStatistics, Moments, compute_moments
 from dask_dml._utils.arrays import aligned_floats
 from dask_dml._utils.batches import batch_slices
+from dask_dml._utils.html.formats import format_count
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError
 
@@ -223,7 +223,7 @@ class DataSummary:
         for part, positions in parts:
             if part.n_rows:
                 arrays = part.mean, part.feature_moments.scatter, part.lower, part.upper
-                _kernels.add_statistics(positions, *arrays, part.weight, weight, n_rows > 0, total)
+                kernels.add_statistics(positions, *arrays, part.weight, weight, n_rows > 0, total)
             weight += part.weight
             n_rows += part.n_rows
         mean, scatter, lower, upper = total

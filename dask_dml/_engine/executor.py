@@ -11,9 +11,9 @@ from copy import deepcopy
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
+from dask_dml._data.blocks.block_source import Source
 from dask_dml._engine.query import A, Block, Query, Step
 from dask_dml._faults.fault_events import FaultEvent
-from dask_dml._partitions.blocks.block_source import Source
 from dask_dml._utils.objects import join_reprs
 from dask_dml.errors import IncompatibleError
 
@@ -78,7 +78,7 @@ class Executor:
         return self.inner.chain(function, state)
 
     def open_network(self, transport: str) -> AbstractContextManager[Any]:
-        """Open the network that workers use for asynchronous training; see `_topologies.runner`.
+        """Open the network for asynchronous training; see `_distributed.topologies.runner`.
 
         The context manager yields a `NetworkHandle`, or None for a local fit.
         """

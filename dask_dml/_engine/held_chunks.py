@@ -15,21 +15,21 @@ from typing import Any, NamedTuple, TypeVar
 from uuid import uuid4
 from weakref import WeakSet
 
-from dask_dml._engine.query import Block, StaleBlockError, Step
-from dask_dml._engine.sums import count_bytes, waiting_sums_pager
-from dask_dml._engine.working_set import list_needed_fields
-from dask_dml._partitions.blocks.block_source import (
+from dask_dml._data.blocks.block_source import (
     WHOLE,
     BlockLoader,
     RawBlock,
     RowRange,
     slice_rows,
 )
-from dask_dml._partitions.blocks.cache.fit_cache import GetStore
-from dask_dml._partitions.blocks.cache.paging import PagedState, page_out
-from dask_dml._partitions.blocks.cache.store import BlockStore, ObjectBuffer
-from dask_dml._partitions.memory.buffer_manager import requeue
-from dask_dml._partitions.values.masks import fill_masked
+from dask_dml._data.blocks.cache.fit_cache import GetStore
+from dask_dml._data.blocks.cache.paging import PagedState, page_out
+from dask_dml._data.blocks.cache.store import BlockStore, ObjectBuffer
+from dask_dml._data.memory.buffer_manager import requeue
+from dask_dml._data.values.masks import fill_masked
+from dask_dml._engine.query import Block, StaleBlockError, Step
+from dask_dml._engine.sums import count_bytes, waiting_sums_pager
+from dask_dml._engine.working_set import list_needed_fields
 from dask_dml._utils.context import set_within
 from dask_dml._utils.functions import CallOnLoad
 from dask_dml._utils.packing import packed_function, pickle_within, unpickle

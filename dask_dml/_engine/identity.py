@@ -1,7 +1,7 @@
 """The identity of a fit, which tells whether saved work belongs to it.
 
-Checkpoints, jobs and searches all use it; see `dask_dml._runtime.fit_identity`. A fit hashes its
-blocks in the pass that summarizes them.
+Checkpoints, jobs and searches all use it; see `dask_dml._call.runtime.fit_identity`. A fit hashes
+its blocks in the pass that summarizes them.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from dask_dml._numerics.matrix.categorical import CategoricalBlock, codes_of
+from dask_dml._math.matrix.categorical import CategoricalBlock, codes_of
 from dask_dml._utils.hashing import hash_value
 
 _MAX_LISTED_DIFFERENCES = 5

@@ -1,4 +1,4 @@
-"""What a fit can ask of the job that it is a part of; see `dask_dml._jobs`."""
+"""What a fit can ask of the job that it is a part of; see `dask_dml._call.jobs`."""
 
 from __future__ import annotations
 

@@ -13,6 +13,15 @@ from operator import call
 from typing import TypeVar
 from uuid import uuid4
 
+from dask_dml._data.blocks.block_source import (
+    WHOLE,
+    DaskSource,
+    RawBlock,
+    SliceLoader,
+    Source,
+    read_ahead,
+)
+from dask_dml._data.blocks.cache.fit_cache import FitCache
 from dask_dml._engine.executor import ChainQuery, Executor, RoundResult, check_aggregate
 from dask_dml._engine.held_chunks import (
     BlockRequest,
@@ -24,15 +33,6 @@ from dask_dml._engine.held_chunks import (
 from dask_dml._engine.query import Block, Query, Step, list_needed_blocks
 from dask_dml._engine.sums import Summable, TreeSum
 from dask_dml._faults.fault_events import FaultEvent
-from dask_dml._partitions.blocks.block_source import (
-    WHOLE,
-    DaskSource,
-    RawBlock,
-    SliceLoader,
-    Source,
-    read_ahead,
-)
-from dask_dml._partitions.blocks.cache.fit_cache import FitCache
 from dask_dml._utils.batches import even_edges
 from dask_dml._utils.objects import without_none
 from dask_dml._utils.resources import n_cores

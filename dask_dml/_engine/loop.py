@@ -15,7 +15,7 @@ from dask_dml._engine.executor import Executor, RoundResult
 from dask_dml._engine.query import Query
 from dask_dml._engine.solver import ALL_ROUNDS, MAX_ITER, S, Solver
 from dask_dml._engine.sums import add_all
-from dask_dml._numerics.blas import single_threaded_blas
+from dask_dml._math.blas import single_threaded_blas
 from dask_dml.errors import FitError
 
 T = TypeVar("T")

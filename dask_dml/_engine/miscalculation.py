@@ -11,7 +11,7 @@ from collections.abc import Mapping
 
 import numpy as np
 
-from dask_dml._numerics.matrix.operations import BlockMatrix, describe_defect
+from dask_dml._math.matrix.operations import BlockMatrix, describe_defect
 from dask_dml.errors import FitError
 
 MISCALCULATED = "a worker has miscalculated: fit again with FaultPolicy(audit=1.0) to find it"

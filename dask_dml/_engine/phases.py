@@ -8,7 +8,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 from numpy.typing import NDArray
 
 from dask_dml._engine.sums import Payload, Summable
-from dask_dml._numerics.matrix.operations import BlockMatrix
+from dask_dml._math.matrix.operations import BlockMatrix
 
 S_co = TypeVar("S_co", bound=Summable, covariant=True)
 

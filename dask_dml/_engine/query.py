@@ -13,11 +13,11 @@ from itertools import pairwise
 from operator import attrgetter
 from typing import Any, Generic, NamedTuple, Self, TypeVar
 
+from dask_dml._data.blocks.cache.store import CacheReport
 from dask_dml._engine.phases import Phases
 from dask_dml._engine.sums import Node, Payload, Summable, TreeSum
-from dask_dml._numerics.blas import blas_name, blas_uses
-from dask_dml._numerics.matrix.operations import ColumnBlocks
-from dask_dml._partitions.blocks.cache.store import CacheReport
+from dask_dml._math.blas import blas_name, blas_uses
+from dask_dml._math.matrix.operations import ColumnBlocks
 from dask_dml._utils.batches import chunk_edges
 from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml._utils.typing import Array

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import numpy as np
 
+from dask_dml._data.zarr.locations import StoreLocation, list_names, remove, resolve_location
+from dask_dml._data.zarr.overwrite import check_checkpoint_folder
+from dask_dml._data.zarr.saved_arrays import load_arrays, save_arrays
 from dask_dml._engine.checkpoint import Checkpoint, as_checkpoint
-from dask_dml._storage.zarr.locations import StoreLocation, list_names, remove, resolve_location
-from dask_dml._storage.zarr.overwrite import check_checkpoint_folder
-from dask_dml._storage.zarr.saved_arrays import load_arrays, save_arrays
 from dask_dml._utils.config import resolve_path
 from dask_dml._utils.storage_requests import map_requests
 from dask_dml._utils.version import __version__

@@ -16,7 +16,7 @@ from functools import cached_property
 import numpy as np
 
 from dask_dml._engine.query import Block, Step
-from dask_dml._numerics.matrix.keyed import (
+from dask_dml._math.matrix.keyed import (
     Keys,
     PackedKeys,
     drop_empty_columns,
@@ -24,7 +24,7 @@ from dask_dml._numerics.matrix.keyed import (
     spread_columns,
     unpack_keys,
 )
-from dask_dml._numerics.matrix.operations import BlockMatrix, Csr
+from dask_dml._math.matrix.operations import BlockMatrix, Csr
 from dask_dml.errors import DataError
 
 _NAME = "working-set"

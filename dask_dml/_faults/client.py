@@ -21,7 +21,8 @@ from typing import Any
 from dask.base import get_scheduler
 from distributed import Client, Future, default_client, get_client, get_worker, wait
 
-from dask_dml._compat.distributed import (
+from dask_dml._faults.python_versions import check_scheduler_python
+from dask_dml._utils.compat.distributed import (
     address_of,
     call_scheduler,
     client_of,
@@ -32,8 +33,7 @@ from dask_dml._compat.distributed import (
     is_worker_process,
     using_client,
 )
-from dask_dml._compat.stdlib import wait as wait_for_threads
-from dask_dml._faults.python_versions import check_scheduler_python
+from dask_dml._utils.compat.stdlib import wait as wait_for_threads
 from dask_dml._utils.context import set_within
 from dask_dml.errors import ClusterError
 

@@ -24,7 +24,8 @@ from distributed import Client, Scheduler, SpecCluster, Status
 from distributed.comm import get_address_host_port
 from tornado.ioloop import PeriodicCallback
 
-from dask_dml._compat.distributed import (
+from dask_dml._faults.fault_events import MACHINE_LOST, REPLACEMENT_FAILED
+from dask_dml._utils.compat.distributed import (
     drop_failed_workers,
     keep_dropping_failed_workers,
     list_self_named_machines,
@@ -32,7 +33,6 @@ from dask_dml._compat.distributed import (
     run_on_cluster_scheduler,
     start_missing_workers,
 )
-from dask_dml._faults.fault_events import MACHINE_LOST, REPLACEMENT_FAILED
 from dask_dml._utils.config import read_setting
 from dask_dml.errors import ClusterError, NoWorkersError
 

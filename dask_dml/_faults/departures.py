@@ -17,11 +17,11 @@ from dask.typing import Key
 from dask.utils import format_bytes
 from distributed import Scheduler
 
-from dask_dml._compat.scheduler import set_death_count
 from dask_dml._faults.fault_feed import FaultFeed
 from dask_dml._faults.recovery.graphs import GraphRecovery
 from dask_dml._faults.task_keys import attempt_of, is_dml_key
 from dask_dml._faults.watched_workers import WatchedWorker
+from dask_dml._utils.compat.scheduler import set_death_count
 
 # Nobody reports a kill by the operating system. We assume one if a lost worker's last heartbeat
 # showed this fraction of its memory limit in use.

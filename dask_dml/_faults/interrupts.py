@@ -18,8 +18,8 @@ from typing import Any
 from distributed import Nanny, Status
 from tornado.ioloop import PeriodicCallback
 
-from dask_dml._compat.distributed import in_loop, list_own_nannies, run_on_worker
-from dask_dml._compat.stdlib import list_running_modules, wait
+from dask_dml._utils.compat.distributed import in_loop, list_own_nannies, run_on_worker
+from dask_dml._utils.compat.stdlib import list_running_modules, wait
 
 # The guard outlasts a call for this long, which bridges a pipeline's steps and a second press.
 LINGER_S = 2.0

@@ -16,17 +16,6 @@ from typing import Any, Self
 from dask.typing import Key
 from distributed import Client
 
-from dask_dml._compat.distributed import (
-    address_of,
-    call_scheduler,
-    disconnect_from,
-    dumps,
-    in_loop,
-    is_connected,
-    loads,
-    runs_its_scheduler,
-)
-from dask_dml._compat.stdlib import wait
 from dask_dml._faults.client import (
     SCHEDULER_ERRORS,
     SilentSchedulerError,
@@ -39,6 +28,17 @@ from dask_dml._faults.policy import FaultPolicy, Restriction
 from dask_dml._faults.scheduler_plugin import FaultMonitor
 from dask_dml._faults.shortage import Shortage, fetch_shortage
 from dask_dml._utils.call_site import warn_at_call_site
+from dask_dml._utils.compat.distributed import (
+    address_of,
+    call_scheduler,
+    disconnect_from,
+    dumps,
+    in_loop,
+    is_connected,
+    loads,
+    runs_its_scheduler,
+)
+from dask_dml._utils.compat.stdlib import wait
 from dask_dml._utils.forks import freed_after_fork
 from dask_dml._utils.version import __version__
 from dask_dml._utils.worker_memory import TINY_WORKER_BYTES, explain_small_workers

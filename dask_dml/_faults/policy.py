@@ -10,7 +10,7 @@ from typing import Any, Self
 import dask
 from distributed.comm import get_address_host, parse_address
 
-from dask_dml._compat.distributed import WorkerState
+from dask_dml._utils.compat.distributed import WorkerState
 from dask_dml._utils.param_validation import wrong_argument
 from dask_dml.errors import IncompatibleError
 

@@ -14,7 +14,7 @@ from contextlib import suppress
 
 from distributed import Client, Scheduler
 
-from dask_dml._compat.distributed import (
+from dask_dml._utils.compat.distributed import (
     WorkerState,
     address_of,
     fetch_worker_pythons,
@@ -23,7 +23,7 @@ from dask_dml._compat.distributed import (
     is_connected,
     run_via_scheduler,
 )
-from dask_dml._compat.scheduler import set_worker_status
+from dask_dml._utils.compat.scheduler import set_worker_status
 from dask_dml.errors import WorkerPackageError
 
 PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"

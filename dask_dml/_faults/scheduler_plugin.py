@@ -25,7 +25,6 @@ from typing import Any
 from dask.typing import Key
 from distributed import Scheduler, SchedulerPlugin
 
-from dask_dml._compat.distributed import dumps, get_worker_python, heartbeat_interval, loads
 from dask_dml._faults.departures import Departures
 from dask_dml._faults.detection.connections import ConnectionWatch
 from dask_dml._faults.fault_events import FEED, STEPS_TOPIC, make_fault_event
@@ -43,6 +42,7 @@ from dask_dml._faults.watched_workers import WatchedWorkers
 from dask_dml._faults.worker_plugins import FAILURES_TOPIC, Helpers, remove_handlers
 from dask_dml._transport.message import decode_message, encode_message
 from dask_dml._transport.rendezvous import Rendezvous
+from dask_dml._utils.compat.distributed import dumps, get_worker_python, heartbeat_interval, loads
 from dask_dml._utils.objects import without_none
 from dask_dml._utils.version import __version__
 from dask_dml.errors import ClusterError

@@ -30,14 +30,6 @@ from typing import Any, NamedTuple, Self
 
 from distributed import Client
 
-from dask_dml._compat.dask_callbacks import choosing_callbacks
-from dask_dml._compat.distributed import (
-    Wait,
-    intercept_graphs,
-    intercept_waits,
-    is_connected,
-)
-from dask_dml._compat.stdlib import ordering_catchers, repeating_interrupts
 from dask_dml._faults.client import (
     cluster_client,
     current_client,
@@ -53,6 +45,14 @@ from dask_dml._faults.python_versions import check_cluster_python
 from dask_dml._faults.shortage import ShortageTimer, fetch_shortage, wait_for_workers
 from dask_dml._faults.task_keys import SUPERVISED
 from dask_dml._faults.worker_demand import submit_keepalive
+from dask_dml._utils.compat.dask_callbacks import choosing_callbacks
+from dask_dml._utils.compat.distributed import (
+    Wait,
+    intercept_graphs,
+    intercept_waits,
+    is_connected,
+)
+from dask_dml._utils.compat.stdlib import ordering_catchers, repeating_interrupts
 from dask_dml._utils.config import read_setting
 from dask_dml._utils.context import set_within
 from dask_dml.errors import ClusterError, IncompatibleError, NoWorkersError, shorten_traceback

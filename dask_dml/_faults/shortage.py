@@ -11,11 +11,11 @@ from typing import Any, NamedTuple
 from dask.utils import format_bytes
 from distributed import Client
 
-from dask_dml._compat.distributed import address_of, count_running_tasks, fetch_workers
 from dask_dml._faults.cluster_upkeep import keep_planned_workers
 from dask_dml._faults.fault_events import FaultEvent, make_fault_event
 from dask_dml._faults.python_versions import PYTHON, SET_ASIDE, check_cluster_python
 from dask_dml._faults.worker_demand import submit_keepalive
+from dask_dml._utils.compat.distributed import address_of, count_running_tasks, fetch_workers
 from dask_dml._utils.worker_memory import RESIDENT_FRACTION, read_threshold
 from dask_dml.errors import NoWorkersError
 

@@ -9,13 +9,13 @@ from typing import Any
 
 from distributed import Scheduler, Status
 
-from dask_dml._compat.distributed import WorkerState
-from dask_dml._compat.scheduler import set_worker_status
 from dask_dml._faults.detection.failure_detector import FailureDetector, MemoryGauge
 from dask_dml._faults.policy import FaultPolicy
 from dask_dml._faults.recovery.graphs import is_shared
 from dask_dml._faults.task_keys import is_dml_key, task_kind_of
 from dask_dml._faults.watched_runs import WatchedRuns
+from dask_dml._utils.compat.distributed import WorkerState
+from dask_dml._utils.compat.scheduler import set_worker_status
 from dask_dml._utils.party_names import FEDERATIONS_KEY, party_worker_addresses
 
 

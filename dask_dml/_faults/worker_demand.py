@@ -15,11 +15,6 @@ from typing import Any
 from distributed import Client, Future, Scheduler, SchedulerPlugin
 from tornado.ioloop import PeriodicCallback
 
-from dask_dml._compat.scheduler import (
-    raise_adaptive_target,
-    renew_unrunnable,
-    restore_adaptive_target,
-)
 from dask_dml._faults.client import (
     SCHEDULER_ERRORS,
     SilentSchedulerError,
@@ -27,6 +22,11 @@ from dask_dml._faults.client import (
 )
 from dask_dml._faults.cluster_upkeep import keep_planned_workers
 from dask_dml._faults.python_versions import check_scheduler_python
+from dask_dml._utils.compat.scheduler import (
+    raise_adaptive_target,
+    renew_unrunnable,
+    restore_adaptive_target,
+)
 
 logger = logging.getLogger(__name__)
 

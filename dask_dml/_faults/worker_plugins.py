@@ -22,15 +22,15 @@ import psutil
 from distributed import Nanny, NannyPlugin, Scheduler, Status, Worker, WorkerPlugin
 from distributed.comm import get_address_host_port
 
-from dask_dml._compat.distributed import (
+from dask_dml._faults.detection.preemption import PreemptionWatch
+from dask_dml._faults.interrupts import guard_worker
+from dask_dml._math.kernels import SOURCE_DIGEST
+from dask_dml._utils.compat.distributed import (
     call_handler,
     dumps,
     in_loop,
     keep_nanny_running,
 )
-from dask_dml._faults.detection.preemption import PreemptionWatch
-from dask_dml._faults.interrupts import guard_worker
-from dask_dml._kernels import SOURCE_DIGEST
 from dask_dml._utils.functions import CallOnLoad
 from dask_dml._utils.packing import FIRST_IMPORTED, packed_import
 from dask_dml._utils.version import __version__
@@ -57,7 +57,7 @@ FAILURES_TOPIC = "dml-plugin-failures"
 # This is source code, since a pickled function could crash a worker with another Python.
 _CREATE_GATE = """
 try:
-    from dask_dml._partitions.memory.task_gate import WorkerGate
+    from dask_dml._data.memory.task_gate import WorkerGate
 except ImportError:
     from distributed import WorkerPlugin as WorkerGate
 gate = WorkerGate()
@@ -465,7 +465,7 @@ def importer(
                 import_module(name)
             if import_module("dask_dml").__version__ == driver_version:
                 # Two commits can have the same version. The instruction sets may differ.
-                if driver_digest != import_module("dask_dml._kernels").SOURCE_DIGEST:
+                if driver_digest != import_module("dask_dml._math.kernels").SOURCE_DIGEST:
                     raise ImportError("its kernels were built from other sources than ours")
                 pickle.loads(further_imports)  # noqa: S301  # like any task
         except Exception as error:  # noqa: BLE001 - it is raised on the event loop

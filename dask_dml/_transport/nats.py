@@ -15,8 +15,6 @@ from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 from urllib.request import getproxies, proxy_bypass
 
-from dask_dml._compat.distributed import LoopRunner
-from dask_dml._compat.nats import make_client
 from dask_dml._transport.message import (
     CONNECT_S,
     MAC_HEADER_BYTES,
@@ -28,6 +26,8 @@ from dask_dml._transport.message import (
     encode_message,
 )
 from dask_dml._utils.batches import iter_batches
+from dask_dml._utils.compat.distributed import LoopRunner
+from dask_dml._utils.compat.nats import make_client
 from dask_dml._utils.paths import without_secrets
 from dask_dml._utils.serialization import LENGTH
 from dask_dml.errors import TransportError

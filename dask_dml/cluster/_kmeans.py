@@ -16,22 +16,22 @@ from sklearn.exceptions import ConvergenceWarning
 from sklearn.utils import check_random_state, check_scalar
 from sklearn.utils.validation import check_is_fitted
 
-from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery
-from dask_dml._engine.solver import SequentialSolver, Solver
-from dask_dml._inputs.rows import open_rows
-from dask_dml._inputs.set_output import RowTransformer
-from dask_dml._numerics.matrix.operations import BlockMatrix
-from dask_dml._partitions.blocks.parties.access import MIN_GROUP_ROWS
-from dask_dml._partitions.collections.column_sums import ColumnSum
-from dask_dml._partitions.collections.compute import compute
-from dask_dml._partitions.collections.conversion import check_finite, lazy_arrays, refuse_missing
-from dask_dml._partitions.collections.dask_arrays import (
+from dask_dml._call.runtime.supervision import supervised
+from dask_dml._data.blocks.parties.access import MIN_GROUP_ROWS
+from dask_dml._data.collections.column_sums import ColumnSum
+from dask_dml._data.collections.compute import compute
+from dask_dml._data.collections.conversion import check_finite, lazy_arrays, refuse_missing
+from dask_dml._data.collections.dask_arrays import (
     align_row_chunks,
     has_column_chunks,
     ravel_column,
 )
-from dask_dml._partitions.collections.dask_frames import as_predictions
-from dask_dml._runtime.supervision import supervised
+from dask_dml._data.collections.dask_frames import as_predictions
+from dask_dml._data.inputs.rows import open_rows
+from dask_dml._data.inputs.set_output import RowTransformer
+from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery
+from dask_dml._engine.solver import SequentialSolver, Solver
+from dask_dml._math.matrix.operations import BlockMatrix
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml._utils.param_validation import NotNegative, check_choice, no_effect, with_parameters

@@ -13,12 +13,13 @@ from typing import Any, Self
 import numpy as np
 from numpy.typing import NDArray
 
+from dask_dml._data.blocks.parties.access import MIN_GROUP_ROWS
 from dask_dml._engine.data_summary import aligned_weight
 from dask_dml._engine.miscalculation import check_sampled_rows, is_malformed
 from dask_dml._engine.query import Block, Query
 from dask_dml._engine.solver import Solver, State, check_convergence
 from dask_dml._engine.sums import SumRecord
-from dask_dml._numerics.matrix.operations import (
+from dask_dml._math.matrix.operations import (
     BlockMatrix,
     as_csr,
     as_dense,
@@ -26,8 +27,7 @@ from dask_dml._numerics.matrix.operations import (
     stack_mixed_rows,
     take_rows,
 )
-from dask_dml._numerics.matrix.sampling import rank_rows
-from dask_dml._partitions.blocks.parties.access import MIN_GROUP_ROWS
+from dask_dml._math.matrix.sampling import rank_rows
 from dask_dml._utils.arrays import locate_largest, weights_or_ones
 from dask_dml._utils.typing import Array
 from dask_dml.cluster._nearest_centers import assign_rows, assign_sparse_rows

@@ -7,11 +7,11 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml import _kernels
-from dask_dml._numerics.matrix.csr_rows import CsrRows
-from dask_dml._numerics.matrix.moments import dense_pieces
-from dask_dml._numerics.matrix.operations import Csr, split_center
-from dask_dml._numerics.matrix.padding import pad_length, pad_with_zeros
+from dask_dml._math import kernels
+from dask_dml._math.matrix.csr_rows import CsrRows
+from dask_dml._math.matrix.moments import dense_pieces
+from dask_dml._math.matrix.operations import Csr, split_center
+from dask_dml._math.matrix.padding import pad_length, pad_with_zeros
 from dask_dml._utils.typing import Array
 
 
@@ -49,10 +49,10 @@ def assign_rows(
     padded_origin = pad_with_zeros(origin)
     cluster_weights = np.zeros(k)
     sums = np.zeros((k, n_padded))
-    for rows, piece in dense_pieces(X, _kernels.NEAREST_TILE_ROWS):
+    for rows, piece in dense_pieces(X, kernels.NEAREST_TILE_ROWS):
         piece_weight = np.empty(0) if weight is None else weight[rows]
         out = AssignmentArrays(cluster_weights, sums, labels[rows], distance2[rows])
-        _kernels.assign_dense(piece, piece_weight, origin=padded_origin, centers=centers, out=out)
+        kernels.assign_dense(piece, piece_weight, origin=padded_origin, centers=centers, out=out)
     return cluster_weights, sums[:, :p].copy()
 
 
@@ -73,7 +73,7 @@ def assign_sparse_rows(
     centers_by_feature = np.subtract(centers.T, shift[:, None], order="C")
     cluster_weights = np.zeros(len(centers))
     sums = np.zeros(centers.shape)
-    _kernels.assign_csr(
+    kernels.assign_csr(
         rows,
         weight=np.empty(0) if weight is None else weight,
         shift=shift,

@@ -23,14 +23,14 @@ import numpy as np
 import scipy.sparse
 from numpy.typing import NDArray
 
-from dask_dml import _kernels
+from dask_dml._data.blocks.parties.access import MIN_GROUP_ROWS
 from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.query import Query
 from dask_dml._engine.solver import CONVERGED, Solver, State
-from dask_dml._numerics.matrix.csr_rows import CsrRows
-from dask_dml._numerics.matrix.operations import BlockMatrix, stack_mixed_rows
-from dask_dml._numerics.matrix.padding import pad_with_zeros
-from dask_dml._partitions.blocks.parties.access import MIN_GROUP_ROWS
+from dask_dml._math import kernels
+from dask_dml._math.matrix.csr_rows import CsrRows
+from dask_dml._math.matrix.operations import BlockMatrix, stack_mixed_rows
+from dask_dml._math.matrix.padding import pad_with_zeros
 from dask_dml._utils.arrays import locate_largest
 from dask_dml._utils.typing import Array
 from dask_dml.cluster._lloyd import (
@@ -147,7 +147,7 @@ class Starts:
             return dense(points[chosen])
         n_trials = 2 + int(math.log(k))  # for each center, as Arthur & Vassilvitskii have tried
         chosen = np.empty(k, np.int64)
-        _kernels.choose_seeds(
+        kernels.choose_seeds(
             Points.of(points),
             weight=np.ascontiguousarray(weight, np.float64),
             trials=random.random_sample((k, n_trials)),

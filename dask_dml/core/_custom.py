@@ -17,20 +17,20 @@ from numpy.typing import ArrayLike, NDArray
 from sklearn.exceptions import ConvergenceWarning
 from sklearn.utils.validation import check_is_fitted
 
+from dask_dml._call.runtime.fit_identity import identify_fit
+from dask_dml._call.runtime.restart import call_with_restarts
+from dask_dml._data.collections.conversion import check_finite
+from dask_dml._data.collections.dask_arrays import flatten_samples
+from dask_dml._data.collections.dask_frames import as_predictions
+from dask_dml._data.inputs.coordinates import check_coordinates
+from dask_dml._data.inputs.rows import Rows, open_rows
+from dask_dml._data.values.targets import TargetKind
 from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery
 from dask_dml._engine.executor import Executor, RoundResult
 from dask_dml._engine.query import A, Block, Query, QueryWrapper, Step, of_inner
 from dask_dml._engine.solver import MAX_ITER, S, Solver
 from dask_dml._engine.sums import rebuild_sequence
-from dask_dml._inputs.coordinates import check_coordinates
-from dask_dml._inputs.rows import Rows, open_rows
-from dask_dml._numerics.matrix.operations import BlockMatrix, as_csr, is_csr, project_centered
-from dask_dml._partitions.collections.conversion import check_finite
-from dask_dml._partitions.collections.dask_arrays import flatten_samples
-from dask_dml._partitions.collections.dask_frames import as_predictions
-from dask_dml._partitions.values.targets import TargetKind
-from dask_dml._runtime.fit_identity import identify_fit
-from dask_dml._runtime.restart import call_with_restarts
+from dask_dml._math.matrix.operations import BlockMatrix, as_csr, is_csr, project_centered
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml.core._divergence import SMALL_LOSS, has_diverged
 from dask_dml.core._estimator import Estimator

@@ -22,40 +22,40 @@ from sklearn.base import BaseEstimator, ClassifierMixin, RegressorMixin
 from sklearn.utils import Tags, check_random_state
 from sklearn.utils.validation import check_is_fitted
 
-from dask_dml._compat.stdlib import ordering_catchers
-from dask_dml._distributed.load_balancer import USUAL_ROUNDS
-from dask_dml._engine.checkpoint import Checkpoint
-from dask_dml._engine.data_summary import DataSummary, EncodeTarget
-from dask_dml._engine.loop import Callback
-from dask_dml._engine.query import A, Query, Step
-from dask_dml._fit_wrapper import FitsNearWorkers
-from dask_dml._inputs.containers import FloatType, RowFunction, container_of, open_container
-from dask_dml._inputs.coordinates import check_coordinates
-from dask_dml._inputs.encoded_features import check_target_means
-from dask_dml._inputs.raw_input import read_like_training
-from dask_dml._inputs.rows import Rows, get_parties, open_rows
-from dask_dml._inputs.set_output import RowTransformer
-from dask_dml._jobs.placement import keep_with_data
-from dask_dml._monitoring.diagnosis import Diagnosis, diagnose
-from dask_dml._monitoring.stages import TrackedCall, track_call
-from dask_dml._numerics.environment import describe_environment
-from dask_dml._partitions.blocks.block_source import Source
-from dask_dml._partitions.blocks.cache.fit_cache import FitCache
-from dask_dml._partitions.blocks.parties.results import Placement
-from dask_dml._partitions.blocks.shuffle.plan import ShufflePlan
-from dask_dml._partitions.collections.base_dataset import Parties
-from dask_dml._partitions.values.targets import TargetKind
-from dask_dml._runtime.runtime import (
+from dask_dml._call.fit_wrapper import FitsNearWorkers
+from dask_dml._call.jobs.placement import keep_with_data
+from dask_dml._call.monitoring.diagnosis import Diagnosis, diagnose
+from dask_dml._call.monitoring.stages import TrackedCall, track_call
+from dask_dml._call.runtime.runtime import (
     Arrange,
     ColumnRequest,
     Runtime,
     check_runtime_and_callbacks,
     default_runtime,
 )
-from dask_dml._runtime.supervision import open_scope
-from dask_dml._storage.models.persistence import Storable
-from dask_dml._topologies.topology import TrainingPlan
+from dask_dml._call.runtime.supervision import open_scope
+from dask_dml._data.blocks.block_source import Source
+from dask_dml._data.blocks.cache.fit_cache import FitCache
+from dask_dml._data.blocks.parties.results import Placement
+from dask_dml._data.blocks.shuffle.plan import ShufflePlan
+from dask_dml._data.collections.base_dataset import Parties
+from dask_dml._data.inputs.containers import FloatType, RowFunction, container_of, open_container
+from dask_dml._data.inputs.coordinates import check_coordinates
+from dask_dml._data.inputs.encoded_features import check_target_means
+from dask_dml._data.inputs.raw_input import read_like_training
+from dask_dml._data.inputs.rows import Rows, get_parties, open_rows
+from dask_dml._data.inputs.set_output import RowTransformer
+from dask_dml._data.models.persistence import Storable
+from dask_dml._data.values.targets import TargetKind
+from dask_dml._distributed.load_balancer import USUAL_ROUNDS
+from dask_dml._distributed.topologies.topology import TrainingPlan
+from dask_dml._engine.checkpoint import Checkpoint
+from dask_dml._engine.data_summary import DataSummary, EncodeTarget
+from dask_dml._engine.loop import Callback
+from dask_dml._engine.query import A, Query, Step
+from dask_dml._math.environment import describe_environment
 from dask_dml._utils.call_site import warn_at_call_site
+from dask_dml._utils.compat.stdlib import ordering_catchers
 from dask_dml._utils.objects import without_keys
 from dask_dml._utils.param_validation import check_parameters, with_parameters, wrong_argument
 from dask_dml._utils.paths import without_secrets
@@ -66,8 +66,8 @@ from dask_dml.core._run import FitSettings, Run, open_run, open_single_pass
 from dask_dml.errors import DataError, DataWarning, IncompatibleError
 
 if TYPE_CHECKING:
-    from dask_dml._numerics.matrix.operations import BlockMatrix
-    from dask_dml._partitions.collections.dask_arrays import RowArray
+    from dask_dml._data.collections.dask_arrays import RowArray
+    from dask_dml._math.matrix.operations import BlockMatrix
 
 # With no more rows than this, it is not suspicious if most have a class of their own.
 _FEW_ROWS = 20

@@ -9,13 +9,13 @@ import pandas as pd
 from numpy.typing import NDArray
 from sklearn.utils.validation import validate_data
 
-from dask_dml._inputs.containers import container_of
-from dask_dml._inputs.coordinates import remember_coordinates
-from dask_dml._inputs.raw_input import remember_raw_columns
-from dask_dml._inputs.rows import Rows
-from dask_dml._partitions.collections.base_dataset import BaseDataset
-from dask_dml._partitions.values.names import default_names
-from dask_dml._storage.models.persistence import Storable
+from dask_dml._data.collections.base_dataset import BaseDataset
+from dask_dml._data.inputs.containers import container_of
+from dask_dml._data.inputs.coordinates import remember_coordinates
+from dask_dml._data.inputs.raw_input import remember_raw_columns
+from dask_dml._data.inputs.rows import Rows
+from dask_dml._data.models.persistence import Storable
+from dask_dml._data.values.names import default_names
 from dask_dml.errors import DataError
 
 # This is appended to errors about mismatched features. A common cause is passing untransformed data

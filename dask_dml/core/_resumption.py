@@ -8,6 +8,10 @@ from pathlib import Path
 
 import numpy as np
 
+from dask_dml._call.monitoring.history import History
+from dask_dml._call.runtime.fit_identity import identify_fit
+from dask_dml._data.blocks.block_source import Source
+from dask_dml._data.models.persistence import Storable
 from dask_dml._engine.checkpoint import (
     Checkpoint,
     Replicator,
@@ -17,10 +21,6 @@ from dask_dml._engine.checkpoint import (
 )
 from dask_dml._engine.identity import FitIdentity
 from dask_dml._engine.job_context import current_driver
-from dask_dml._monitoring.history import History
-from dask_dml._partitions.blocks.block_source import Source
-from dask_dml._runtime.fit_identity import identify_fit
-from dask_dml._storage.models.persistence import Storable
 from dask_dml._utils.hashing import hash_value
 from dask_dml.errors import IncompatibleError
 

@@ -10,8 +10,19 @@ from typing import Any
 
 from dask.utils import format_bytes
 
+from dask_dml._call.monitoring.history import History
+from dask_dml._call.monitoring.stages import TrackedCall
+from dask_dml._call.runtime.restart import finishing_run
+from dask_dml._call.runtime.runtime import ColumnRequest, Runtime
+from dask_dml._call.runtime.study import get_site
+from dask_dml._call.runtime.supervision import list_earlier_faults
+from dask_dml._data.blocks.block_source import DaskSource, Source
+from dask_dml._data.blocks.cache.fit_cache import FitCache
+from dask_dml._data.blocks.shuffle.in_memory import shuffle_in_memory
+from dask_dml._data.blocks.shuffle.plan import ShufflePlan
 from dask_dml._distributed.locality import load_into_this_process
 from dask_dml._distributed.tasks import new_run_id
+from dask_dml._distributed.topologies.topology import TrainingPlan
 from dask_dml._engine.checkpoint import StateKeeper
 from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery
 from dask_dml._engine.executor import Executor, RoundResult
@@ -22,17 +33,6 @@ from dask_dml._engine.query import A, Query
 from dask_dml._engine.sgd.local_sgd import DescentState, LocalSGD, Q
 from dask_dml._engine.solver import S, Solver
 from dask_dml._faults.scope import Scope
-from dask_dml._monitoring.history import History
-from dask_dml._monitoring.stages import TrackedCall
-from dask_dml._partitions.blocks.block_source import DaskSource, Source
-from dask_dml._partitions.blocks.cache.fit_cache import FitCache
-from dask_dml._partitions.blocks.shuffle.in_memory import shuffle_in_memory
-from dask_dml._partitions.blocks.shuffle.plan import ShufflePlan
-from dask_dml._runtime.restart import finishing_run
-from dask_dml._runtime.runtime import ColumnRequest, Runtime
-from dask_dml._runtime.study import get_site
-from dask_dml._runtime.supervision import list_earlier_faults
-from dask_dml._topologies.topology import TrainingPlan
 from dask_dml.core._resumption import Resumption
 from dask_dml.errors import DataError
 
@@ -147,7 +147,7 @@ class Run:
             state, _ = self.train(descent, spec, summary)
             return state
         # Imported lazily, because most fits are synchronous.
-        from dask_dml._topologies.sgd import run_sgd_on_workers
+        from dask_dml._distributed.topologies.sgd import run_sgd_on_workers
 
         return run_sgd_on_workers(
             self.plan,

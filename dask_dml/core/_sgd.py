@@ -11,16 +11,16 @@ from dataclasses import replace
 
 import numpy as np
 
-from dask_dml._engine.data_summary import DataSummary
-from dask_dml._engine.sgd.block_differences import CompareBlocks, list_differences
-from dask_dml._engine.sgd.schedule import BlockSchedule
-from dask_dml._partitions.blocks.block_source import Source
-from dask_dml._partitions.blocks.parties.access import MIN_GROUP_ROWS
-from dask_dml._partitions.blocks.shuffle.plan import (
+from dask_dml._data.blocks.block_source import Source
+from dask_dml._data.blocks.parties.access import MIN_GROUP_ROWS
+from dask_dml._data.blocks.shuffle.plan import (
     USUAL_BLOCKS,
     ShufflePlan,
     count_shuffled_blocks,
 )
+from dask_dml._engine.data_summary import DataSummary
+from dask_dml._engine.sgd.block_differences import CompareBlocks, list_differences
+from dask_dml._engine.sgd.schedule import BlockSchedule
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml.core._run import Run
 from dask_dml.errors import DataWarning

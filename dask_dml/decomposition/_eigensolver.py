@@ -25,17 +25,17 @@ import numpy as np
 import scipy.linalg
 from numpy.typing import NDArray
 
+from dask_dml._data.blocks.block_source import RawBlock, RowRange, slice_block
 from dask_dml._engine.data_summary import aligned_weight
 from dask_dml._engine.phases import Phase, TargetResult
 from dask_dml._engine.query import Block, Query, evaluate_in_phases
 from dask_dml._engine.solver import Solver, State, check_convergence
+from dask_dml._engine.solvers.linear_sums.column_blocks import StatisticsPhases
+from dask_dml._engine.solvers.linear_sums.request import Request
 from dask_dml._engine.sums import SumRecord
-from dask_dml._numerics.loss.losses import SquaredLoss
-from dask_dml._numerics.matrix.operations import ColumnBlocks, take_columns
-from dask_dml._numerics.matrix.products import product
-from dask_dml._partitions.blocks.block_source import RawBlock, RowRange, slice_block
-from dask_dml._solvers.linear_sums.column_blocks import StatisticsPhases
-from dask_dml._solvers.linear_sums.request import Request
+from dask_dml._math.loss.losses import SquaredLoss
+from dask_dml._math.matrix.operations import ColumnBlocks, take_columns
+from dask_dml._math.matrix.products import product
 from dask_dml._utils.batches import batch_slices
 from dask_dml._utils.typing import Array
 

@@ -16,14 +16,19 @@ from sklearn.utils import Tags
 from sklearn.utils.extmath import svd_flip
 from sklearn.utils.validation import check_is_fitted
 
-from dask_dml._compat.sklearn import infer_dimension
+from dask_dml._call.runtime.runtime import Arrange, ColumnRequest
+from dask_dml._call.runtime.supervision import supervised
+from dask_dml._data.collections.column_sums import ColumnSum
+from dask_dml._data.collections.conversion import check_finite
+from dask_dml._data.inputs.containers import RowFunction, container_of
+from dask_dml._data.inputs.rows import Rows, open_rows
+from dask_dml._data.inputs.set_output import RowTransformer, like_rows
+from dask_dml._data.values.targets import TargetKind
 from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.executor import PrecomputedSums
-from dask_dml._inputs.containers import RowFunction, container_of
-from dask_dml._inputs.rows import Rows, open_rows
-from dask_dml._inputs.set_output import RowTransformer, like_rows
-from dask_dml._numerics.blas import single_threaded_blas
-from dask_dml._numerics.matrix.operations import (
+from dask_dml._engine.solvers.linear_sums.summary import LinearDataSummary, LinearDataSummaryQuery
+from dask_dml._math.blas import single_threaded_blas
+from dask_dml._math.matrix.operations import (
     BlockMatrix,
     as_csr,
     design_blocks,
@@ -31,14 +36,9 @@ from dask_dml._numerics.matrix.operations import (
     project_centered,
     split_center,
 )
-from dask_dml._numerics.matrix.statistics import Moments
-from dask_dml._partitions.collections.column_sums import ColumnSum
-from dask_dml._partitions.collections.conversion import check_finite
-from dask_dml._partitions.values.targets import TargetKind
-from dask_dml._runtime.runtime import Arrange, ColumnRequest
-from dask_dml._runtime.supervision import supervised
-from dask_dml._solvers.linear_sums.summary import LinearDataSummary, LinearDataSummaryQuery
+from dask_dml._math.matrix.statistics import Moments
 from dask_dml._utils.call_site import warn_at_call_site
+from dask_dml._utils.compat.sklearn import infer_dimension
 from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml._utils.param_validation import (
     Count,

@@ -1,8 +1,8 @@
 """Histogram-based gradient boosting and random forests.
 
 `_booster` runs the training loop, `_grower` grows one tree, and `_block_state` builds histograms on
-each block of data. A leaf's value is computed by `LeafRule` in `_kernels/trees/splits.cpp`.
-Gradients, baselines and link functions come from the losses in `dask_dml._numerics.loss`.
+each block of data. A leaf's value is computed by `LeafRule` in `_math/kernels/trees/splits.cpp`.
+Gradients, baselines and link functions come from the losses in `dask_dml._math.loss`.
 The modules `_party_*` run the same loop if parties hold different columns.
 """
 

@@ -13,12 +13,12 @@ from typing import Any, NamedTuple, Self
 import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml import _kernels
 from dask_dml._engine.held_chunks import OpenStates
 from dask_dml._engine.query import Block, Query
 from dask_dml._engine.solver import check_convergence
 from dask_dml._engine.sums import SumRecord
-from dask_dml._numerics.matrix.operations import BlockMatrix
+from dask_dml._math import kernels
+from dask_dml._math.matrix.operations import BlockMatrix
 from dask_dml._utils.arrays import weights_or_ones
 from dask_dml._utils.resources import n_cores
 from dask_dml._utils.typing import Array
@@ -145,7 +145,7 @@ class ForestBlockState(TreeBlockState):
     last row counts those trees.
     """
 
-    _first_updated_group = _kernels.OUT_OF_BAG
+    _first_updated_group = kernels.OUT_OF_BAG
     weights_and_targets: NDArray[np.int64] | None = None  # see `build_sparse_histograms`
 
     def _reset_raw_predictions(self, objective: ForestObjective) -> Array:
@@ -179,7 +179,7 @@ class ForestBlockState(TreeBlockState):
             weight = weights_or_ones(samples.weight, len(samples.target))
             # The kernel adds each tree's index in the batch, so every tree has its own seed.
             seed = (objective.seed << 32) + n_finished
-            _kernels.draw_bootstrap(objective.rate * weight, samples.first, seed, draws)
+            kernels.draw_bootstrap(objective.rate * weight, samples.first, seed, draws)
 
     def _begin_trees(
         self, objective: ForestObjective, n_finished: int
@@ -267,10 +267,10 @@ class BuildSparseHistograms(HistogramQuery[SparseHistograms]):
         assert isinstance(objective, ForestObjective)
 
         starts = np.empty(len(self.nodes) + 1, np.int64)
-        _kernels.reserve_cells(blocks, layout, objective.cell_format, self.nodes, starts)
+        kernels.reserve_cells(blocks, layout, objective.cell_format, self.nodes, starts)
         cell_width = 2 if objective.settings.n_classes else 3  # Only regression sums the targets.
         cells = pool.empty((int(starts[-1]), cell_width), np.int64)
-        _kernels.build_sparse_histograms(
+        kernels.build_sparse_histograms(
             blocks,
             weights_and_targets=[state.weights_and_targets for state in states],
             layout=layout,
@@ -295,7 +295,7 @@ class GrowForest(LocalGrowth):
         weights_and_targets = [state.weights_and_targets for state in states]
         for state in states:  # If the kernel fails half way, the trees have to be started again.
             state.n_splits = NOT_GROWING
-        _kernels.grow_forest(self, blocks, weights_and_targets, opened.n_threads)
+        kernels.grow_forest(self, blocks, weights_and_targets, opened.n_threads)
         for state in states:
             state.n_splits = self.growth.n_splits
         return True
@@ -367,8 +367,8 @@ class ForestSolver(EnsembleSolver):
         growth = grower.lend(2 * len(grower.pending))
         if self._grows_locally:
             return GrowForest(start, growth, np.zeros(1, np.int64), self._rules)
-        request = np.empty((len(grower.pending), _kernels.N_REQUEST_COLUMNS), np.int64)
-        n_requested = _kernels.request_nodes(growth, self._rules, request)
+        request = np.empty((len(grower.pending), kernels.N_REQUEST_COLUMNS), np.int64)
+        n_requested = kernels.request_nodes(growth, self._rules, request)
         return BuildSparseHistograms(start, grower.splits, grower.n_known, request[:n_requested])
 
     def tell(self, state: EnsembleState, query: Query[Any], result: Any) -> EnsembleState:
@@ -414,7 +414,7 @@ class ForestSolver(EnsembleSolver):
     def _split_nodes(self, grower: TreeGrower, histograms: SparseHistograms) -> None:
         """Examine the pending nodes whose histograms have arrived, and make the next splits."""
         growth = grower.lend(2 * len(grower.pending))
-        if histograms.is_malformed or not _kernels.split_purest_nodes(
+        if histograms.is_malformed or not kernels.split_purest_nodes(
             growth, self._rules, histograms, n_cores()
         ):
             raise FitError(WRONG_HISTOGRAMS)

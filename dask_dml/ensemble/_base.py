@@ -15,46 +15,49 @@ from sklearn.base import ClassifierMixin, RegressorMixin
 from sklearn.utils import check_random_state
 from sklearn.utils.validation import check_is_fitted
 
-from dask_dml._compat.sklearn import check_monotonic_cst
-from dask_dml._distributed.first_read import Inspect, LoadedSource
-from dask_dml._engine.data_summary import DataSummary, EncodeTarget
-from dask_dml._engine.executor import Executor
-from dask_dml._engine.query import Block
-from dask_dml._engine.solver import SequentialState, Solver
-from dask_dml._inputs.coordinates import check_coordinates
-from dask_dml._inputs.encoded_features import check_features_for_trees, check_holdout_has_arrived
-from dask_dml._inputs.raw_input import read_like_training, remember_raw_columns
-from dask_dml._inputs.rows import Rows, open_rows
-from dask_dml._numerics.loss.losses import LinkFunction, Loss
-from dask_dml._numerics.matrix.operations import BlockMatrix, is_csr
-from dask_dml._partitions.blocks.block_source import ArraySource, Source, keep_loaded
-from dask_dml._partitions.blocks.parties.access import MIN_GROUP_ROWS
-from dask_dml._partitions.collections.base_dataset import BaseDataset
-from dask_dml._partitions.collections.conversion import lazy_arrays, unwrap_array
-from dask_dml._partitions.collections.dask_arrays import (
+from dask_dml._call.runtime.party_sums import PartySums, open_party_sums
+from dask_dml._call.runtime.runtime import Arrange, ColumnRequest
+from dask_dml._call.runtime.supervision import supervised
+from dask_dml._data.blocks.block_source import ArraySource, Source, keep_loaded
+from dask_dml._data.blocks.parties.access import MIN_GROUP_ROWS
+from dask_dml._data.collections.base_dataset import BaseDataset
+from dask_dml._data.collections.conversion import lazy_arrays, unwrap_array
+from dask_dml._data.collections.dask_arrays import (
     RowArray,
     align_row_chunks,
     map_row_blocks,
     with_whole_samples,
 )
-from dask_dml._partitions.collections.dask_frames import (
+from dask_dml._data.collections.dask_frames import (
     as_predictions,
     map_frame,
     map_paired_partitions,
 )
-from dask_dml._partitions.values.origins import FeatureOrigin
-from dask_dml._runtime.party_sums import PartySums, open_party_sums
-from dask_dml._runtime.runtime import Arrange, ColumnRequest
-from dask_dml._runtime.supervision import supervised
-from dask_dml._storage.parties.federated_dataset import OwnedDataset
-from dask_dml._tables.encoding.category_codes import (
+from dask_dml._data.encoding.category_codes import (
     FrameCategories,
     UnknownCategories,
     detect_categorical_features,
     get_table_meta,
 )
-from dask_dml._tables.encoding.encoders import FrameEncoder
+from dask_dml._data.encoding.encoders import FrameEncoder
+from dask_dml._data.inputs.coordinates import check_coordinates
+from dask_dml._data.inputs.encoded_features import (
+    check_features_for_trees,
+    check_holdout_has_arrived,
+)
+from dask_dml._data.inputs.raw_input import read_like_training, remember_raw_columns
+from dask_dml._data.inputs.rows import Rows, open_rows
+from dask_dml._data.parties.federated_dataset import OwnedDataset
+from dask_dml._data.values.origins import FeatureOrigin
+from dask_dml._distributed.first_read import Inspect, LoadedSource
+from dask_dml._engine.data_summary import DataSummary, EncodeTarget
+from dask_dml._engine.executor import Executor
+from dask_dml._engine.query import Block
+from dask_dml._engine.solver import SequentialState, Solver
+from dask_dml._math.loss.losses import LinkFunction, Loss
+from dask_dml._math.matrix.operations import BlockMatrix, is_csr
 from dask_dml._utils.call_site import warn_at_call_site
+from dask_dml._utils.compat.sklearn import check_monotonic_cst
 from dask_dml._utils.objects import shorten_reprs
 from dask_dml._utils.param_validation import (
     BinCount,

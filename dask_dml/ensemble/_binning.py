@@ -17,13 +17,22 @@ import numpy as np
 import scipy.sparse
 from numpy.typing import NDArray
 
-from dask_dml import _kernels
+from dask_dml._call.runtime.party_sums import KEPT, PartySums
+from dask_dml._data.blocks.block_source import (
+    ArraySource,
+    DaskSource,
+    Source,
+    merge_column_blocks,
+)
+from dask_dml._data.collections.chunking import MIN_PARTS, choose_part_bytes
+from dask_dml._data.collections.compute import snapshot_function
+from dask_dml._data.values.targets import TargetKind, check_offset
 from dask_dml._distributed.locality import read_small_bytes
 from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery, TargetSummaryPhase
 from dask_dml._engine.miscalculation import check_sampled_rows, is_malformed
 from dask_dml._engine.query import Block, Query
-from dask_dml._html.formats import format_count
-from dask_dml._numerics.matrix.operations import (
+from dask_dml._math import kernels
+from dask_dml._math.matrix.operations import (
     BlockMatrix,
     Csr,
     as_csr,
@@ -35,19 +44,10 @@ from dask_dml._numerics.matrix.operations import (
     stack_mixed_rows,
     take_rows,
 )
-from dask_dml._numerics.matrix.sampling import is_sampled
-from dask_dml._partitions.blocks.block_source import (
-    ArraySource,
-    DaskSource,
-    Source,
-    merge_column_blocks,
-)
-from dask_dml._partitions.collections.chunking import MIN_PARTS, choose_part_bytes
-from dask_dml._partitions.collections.compute import snapshot_function
-from dask_dml._partitions.values.targets import TargetKind, check_offset
-from dask_dml._runtime.party_sums import KEPT, PartySums
+from dask_dml._math.matrix.sampling import is_sampled
 from dask_dml._utils.arrays import weights_or_ones
 from dask_dml._utils.batches import batch_slices, even_edges
+from dask_dml._utils.html.formats import format_count
 from dask_dml._utils.resources import n_cores
 from dask_dml._utils.serialization import check_arrays, get_fields, require
 from dask_dml._utils.typing import Array
@@ -224,7 +224,7 @@ def as_floats(X: BlockMatrix) -> Array:
 
 @dataclass(frozen=True)
 class BinLayout:
-    """What the kernels need to know about p binned features; see `_kernels/trees/layout.h`."""
+    """What the kernels need to know about p binned features; see `_math/kernels/trees/layout.h`."""
 
     n_narrow: int  # number of features whose bin index fits in one byte
     offsets: NDArray[np.int64]  # index of each feature's first bin, then the total number of bins
@@ -263,7 +263,7 @@ class BinLayout:
         if feature < self.n_narrow:
             return bins[:, feature].astype(np.intp)
         low_byte = 2 * feature - self.n_narrow
-        return bins[:, low_byte] + _kernels.NARROW_BINS * bins[:, low_byte + 1].astype(np.intp)
+        return bins[:, low_byte] + kernels.NARROW_BINS * bins[:, low_byte + 1].astype(np.intp)
 
     def densify(self, bins: Any) -> NDArray[np.uint8]:
         """Convert binned data to the dense format."""
@@ -342,7 +342,7 @@ class Binner:
         # one bin per category. Both have an additional bin for missing values.
         n_thresholds = np.array([len(thresholds[column]) for column in columns.tolist()], np.int64)
         sizes = n_thresholds + np.where(is_category, 1, 2)
-        order = np.argsort(sizes > _kernels.NARROW_BINS, kind="stable")  # one-byte features first
+        order = np.argsort(sizes > kernels.NARROW_BINS, kind="stable")  # one-byte features first
         padded = [_pad_thresholds(thresholds[column]) for column in columns[order].tolist()]
         return cls(
             columns=columns[order],
@@ -386,7 +386,7 @@ class Binner:
 
         # A numeric feature has two bins more than thresholds, and a categorical one has one more.
         n_thresholds = sizes - 2 + self.is_category
-        is_wide = sizes > _kernels.NARROW_BINS
+        is_wide = sizes > kernels.NARROW_BINS
         require(self.is_category.max() <= 1 and sizes.max() <= _MAX_CATEGORIES + 1, "sizes")
         require(sizes.min() >= 1 and n_thresholds.min() >= 0, "sizes")
         are_wide_features_last = (is_wide[1:] >= is_wide[:-1]).all()
@@ -420,7 +420,7 @@ class Binner:
         # If 0 is not among a feature's categories, it counts as missing.
         is_zero_missing = (self.is_category > 0) & (n_zero == 0)
         zero_bins = np.where(is_zero_missing, 0, n_negative + 1)
-        n_narrow = int(np.count_nonzero(self.sizes <= _kernels.NARROW_BINS))
+        n_narrow = int(np.count_nonzero(self.sizes <= kernels.NARROW_BINS))
         offsets = np.append(0, self.sizes.cumsum()).astype(np.int64)
         return BinLayout(n_narrow, offsets, zero_bins.astype(np.int64), self.is_category)
 
@@ -448,7 +448,7 @@ class Binner:
         X = X[:, self.columns]
         stored = np.empty(X.nnz, np.uint8)
         features = X.indices.astype(np.int64)
-        _kernels.map_stored_values_to_bins(X.data.astype(np.float64), features, self, stored)
+        kernels.map_stored_values_to_bins(X.data.astype(np.float64), features, self, stored)
         # After this XOR, the values in the zero bin are 0, and need not be stored.
         stored ^= self.layout.zero_bins.astype(np.uint8)[features]
         bins = scipy.sparse.csr_array((stored, X.indices, X.indptr), shape=X.shape)
@@ -461,7 +461,7 @@ class Binner:
         batch_size = min(_PIECE_ROWS, max(_PIECE_VALUES // X.shape[1], 1))
 
         def fill(batch: slice) -> None:
-            _kernels.map_to_bins(_as_kernel_floats(X[batch]), self, bins[batch])
+            kernels.map_to_bins(_as_kernel_floats(X[batch]), self, bins[batch])
 
         batches = batch_slices(len(bins), batch_size)
         if min(n_threads, len(batches)) > 1:

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml._numerics.loss.losses import Loss
-from dask_dml._numerics.matrix.operations import BlockMatrix, as_dense
-from dask_dml._partitions.values.targets import check_offset
+from dask_dml._data.values.targets import check_offset
+from dask_dml._math.loss.losses import Loss
+from dask_dml._math.matrix.operations import BlockMatrix, as_dense
 from dask_dml._utils.batches import predict_in_batches
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._predictor import Ensemble

@@ -21,15 +21,15 @@ from weakref import WeakValueDictionary
 import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml import _kernels
+from dask_dml._data.blocks.cache.paging import PagedState, Swap
 from dask_dml._engine.data_summary import EncodeTarget
 from dask_dml._engine.held_chunks import get_open_states
 from dask_dml._engine.query import A, Block, Query, ShardResult, StaleBlockError, Step
 from dask_dml._engine.sums import cover_blocks
-from dask_dml._numerics.matrix.buffer_pool import BufferPool
-from dask_dml._numerics.matrix.operations import BlockMatrix, matrix_nbytes
-from dask_dml._numerics.matrix.sampling import is_sampled
-from dask_dml._partitions.blocks.cache.paging import PagedState, Swap
+from dask_dml._math import kernels
+from dask_dml._math.matrix.buffer_pool import BufferPool
+from dask_dml._math.matrix.operations import BlockMatrix, matrix_nbytes
+from dask_dml._math.matrix.sampling import is_sampled
 from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml._utils.threads import holding
 from dask_dml._utils.typing import Array
@@ -87,7 +87,7 @@ class Partition(NamedTuple):
 
 
 class DenseBins(NamedTuple):
-    """Dense binned data; see `_kernels/trees/layout.h`."""
+    """Dense binned data; see `_math/kernels/trees/layout.h`."""
 
     by_rows: NDArray[np.uint8]
     by_columns: NDArray[np.uint8] | None = None  # its transpose
@@ -343,7 +343,7 @@ def partition_blocks(
     n_done = count_applied_splits(states, splits)
     blocks = [state.locate(splits.n_nodes) for state in states]
     if min(n_done) < len(splits.table):
-        _kernels.partition_samples(blocks, states[0].layout, n_done, splits, n_threads)
+        kernels.partition_samples(blocks, states[0].layout, n_done, splits, n_threads)
         for state in states:
             state.n_splits = max(splits.first + len(splits.table), state.n_splits)
     return blocks
@@ -357,7 +357,7 @@ class TreeBlockState(PagedState):
     """
 
     # A new tree updates the raw predictions of this group of samples, and of any later one.
-    _first_updated_group = _kernels.IN_BAG
+    _first_updated_group = kernels.IN_BAG
 
     def __init__(self, samples: BlockSamples, layout: BinLayout) -> None:
         super().__init__()
@@ -455,7 +455,7 @@ class TreeBlockState(PagedState):
         if self.sample_indices.shape != shape:
             self.sample_indices = np.empty(shape, np.int32)
         self._reserve_nodes(n_trees)
-        _kernels.init_sample_indices(is_drawn, Partition(self.sample_indices, self.spans))
+        kernels.init_sample_indices(is_drawn, Partition(self.sample_indices, self.spans))
         self.n_splits = 0
 
     def _begin_trees(self, objective: Any, n_finished: int) -> tuple[Any, NDArray[np.bool_]]:
@@ -528,7 +528,7 @@ class TreeBlockState(PagedState):
 
     def _add_leaves(self, grown: GrownTrees) -> None:
         """Add the value of each leaf to the raw predictions of the samples that are in it."""
-        _kernels.add_leaf_values(
+        kernels.add_leaf_values(
             Partition(self.sample_indices, self.spans),
             first_group=self._first_updated_group,
             leaves=grown.leaves,

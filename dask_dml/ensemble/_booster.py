@@ -12,12 +12,12 @@ import numpy as np
 from dask.utils import format_bytes
 from numpy.typing import NDArray
 
-from dask_dml import _kernels
+from dask_dml._data.memory.buffer_manager import reclaim_memory
 from dask_dml._engine.executor import Executor
 from dask_dml._engine.query import Query
 from dask_dml._engine.solver import check_convergence
-from dask_dml._numerics.loss.compiled import compiled_loss
-from dask_dml._partitions.memory.buffer_manager import reclaim_memory
+from dask_dml._math import kernels
+from dask_dml._math.loss.compiled import compiled_loss
 from dask_dml._utils.resources import n_cores
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble import _solver
@@ -214,7 +214,7 @@ class BoostingSolver(EnsembleSolver):
         """Make room for at least the next level. Earlier trees have usually left room for all."""
         n_pending = len(grower.pending)
         self._make_room_in_pool(n_pending)
-        growth = grower.lend(_kernels.CHILDREN_PER_BUILT_NODE * n_pending)
+        growth = grower.lend(kernels.CHILDREN_PER_BUILT_NODE * n_pending)
         iterations = self._plan_iterations(start.n_finished, grower)
         return GrowTrees(
             start=start,
@@ -292,7 +292,7 @@ class BoostingSolver(EnsembleSolver):
         assert grower is not None
         if self._quantile_search is not None:
             # The hessians of a pinball loss are 1, so their sums are the sample weights.
-            self._quantile_search.narrow(result.sums[:, _kernels.HESSIANS])
+            self._quantile_search.narrow(result.sums[:, kernels.HESSIANS])
             quantiles = self._quantile_search.values
             return state if quantiles is None else self._use_quantiles(state, grower, quantiles)
         if isinstance(query, GrowTrees):
@@ -418,8 +418,8 @@ class BoostingSolver(EnsembleSolver):
             state,
             trees=trees,
             curve=curve,
-            value=float(losses[_kernels.TRAINING]),
-            validation_loss=float(losses[_kernels.VALIDATION]),
+            value=float(losses[kernels.TRAINING]),
+            validation_loss=float(losses[kernels.VALIDATION]),
             n_iter=n_iter,
             reason=reason and (self._final_reason or reason),
             is_between=n_iter == state.n_iter,  # Without new trees, there is no round to report.
@@ -460,12 +460,12 @@ class BoostingSolver(EnsembleSolver):
         first_slot = self._n_pooled
         self._make_room_in_pool(n_built)
         self._n_pooled += n_built
-        first_child = grower.reserve(_kernels.CHILDREN_PER_BUILT_NODE * n_built)
+        first_child = grower.reserve(kernels.CHILDREN_PER_BUILT_NODE * n_built)
         if not isinstance(histograms, SparseHistograms):
             self._pool[first_slot : first_slot + n_built] = histograms
         elif histograms.is_malformed or not histograms.fits(n_built, self._n_bins):
             raise FitError(WRONG_HISTOGRAMS)
-        _kernels.find_best_splits(
+        kernels.find_best_splits(
             built,
             pool=self._pool,
             first_slot=first_slot,

@@ -9,11 +9,11 @@ from typing import Any, Self
 import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml import _kernels
 from dask_dml._engine.held_chunks import OpenStates, get_open_states
 from dask_dml._engine.query import Block, ShardResult
 from dask_dml._engine.sums import Node, Payload, add_all, cover_blocks
-from dask_dml._numerics.loss.compiled import compiled_loss
+from dask_dml._math import kernels
+from dask_dml._math.loss.compiled import compiled_loss
 from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml.ensemble._binning import BinLayout
 from dask_dml.ensemble._block_state import (
@@ -64,7 +64,7 @@ class StartBoostedTrees(StartTrees):
         runs = cover_blocks(n_blocks, opened.numbers)
         blocks = [state.describe(self.objective, splits.n_nodes) for state in states]
         with lock_predictions(states):
-            _kernels.finish_and_start_trees(
+            kernels.finish_and_start_trees(
                 blocks,
                 layout=states[0].layout,
                 n_done=count_applied_splits(states, splits),
@@ -135,7 +135,7 @@ class BuildHistograms(HistogramQuery[Any]):
         unrounded = [state.unrounded for state in states if not state.is_quantized]
         for state in states:  # If the kernel fails half way, the trees have to be started again.
             state.n_splits = NOT_GROWING
-        _kernels.build_level(self, blocks, n_done, unrounded, states[0].layout, room, n_threads)
+        kernels.build_level(self, blocks, n_done, unrounded, states[0].layout, room, n_threads)
         for state, n_applied in zip(states, n_done, strict=True):
             state.is_quantized = True
             state.n_splits = splits.first + max(n_applied, len(splits.table))
@@ -143,7 +143,7 @@ class BuildHistograms(HistogramQuery[Any]):
 
 @dataclass(frozen=True)
 class BuildCells(BuildHistograms):
-    """Like `BuildHistograms` for sparse data; see `_kernels/trees/cell_sums.h`."""
+    """Like `BuildHistograms` for sparse data; see `_math/kernels/trees/cell_sums.h`."""
 
     is_aggregate = True
 
@@ -194,5 +194,5 @@ class BuildResidualHistograms(BuildHistograms):
             bins = state.bin_residuals(self.nodes[:, 0], self.upper)
             of_residuals.append(block._replace(dense=DenseBins(bins), sparse=None))
         sums = self._allocate(states[0], DIGIT_LAYOUT)
-        _kernels.build_histograms(of_residuals, DIGIT_LAYOUT, self.scales, self.nodes, sums)
+        kernels.build_histograms(of_residuals, DIGIT_LAYOUT, self.scales, self.nodes, sums)
         return Histograms(sums)

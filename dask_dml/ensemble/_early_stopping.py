@@ -17,12 +17,12 @@ import numpy as np
 from numpy.typing import NDArray
 from sklearn.base import BaseEstimator, ClassifierMixin, RegressorMixin
 
-from dask_dml import _kernels
-from dask_dml._compat.sklearn import get_sign
-from dask_dml._numerics.loss.losses import Loss
-from dask_dml._numerics.matrix.sampling import is_sampled
-from dask_dml._partitions.collections.base_dataset import Parties
+from dask_dml._data.collections.base_dataset import Parties
+from dask_dml._math import kernels
+from dask_dml._math.loss.losses import Loss
+from dask_dml._math.matrix.sampling import is_sampled
 from dask_dml._utils.arrays import squeeze_outputs, take_optional
+from dask_dml._utils.compat.sklearn import get_sign
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._block_state import BlockSamples
 from dask_dml.ensemble._predictor import Trees
@@ -143,7 +143,7 @@ class BlockScorer:
         """
         summaries: dict[int, Any] = {}
         for part, indices in zip(
-            (_kernels.TRAINING, _kernels.VALIDATION), select_scored_rows(samples), strict=True
+            (kernels.TRAINING, kernels.VALIDATION), select_scored_rows(samples), strict=True
         ):
             if len(indices):
                 summaries[part] = self._summarize_rows(samples, raw_predictions, indices)
@@ -202,7 +202,7 @@ class EarlyStopping:
         if self.block_scorer is not None:
             scores = [
                 self.block_scorer.finish(summaries.get(n))
-                for n in (_kernels.TRAINING, _kernels.VALIDATION)
+                for n in (kernels.TRAINING, kernels.VALIDATION)
             ]
         elif self.score_model is not None:
             scores = self.score_model(trees, baseline)
@@ -210,7 +210,7 @@ class EarlyStopping:
 
     def _get_monitored(self, curve: Array) -> Array:
         """Return the scores that guide stopping, from the start of this fit; NaN becomes -inf."""
-        part = _kernels.VALIDATION if self.has_validation_set else _kernels.TRAINING
+        part = kernels.VALIDATION if self.has_validation_set else kernels.TRAINING
         scores = curve[len(self.initial_curve) :, SCORES][:, part]
         return np.asarray(np.where(np.isnan(scores), -np.inf, scores))
 

@@ -15,12 +15,12 @@ from numpy.typing import NDArray
 from sklearn.base import is_classifier
 from sklearn.utils.validation import check_is_fitted
 
+from dask_dml._data.blocks.block_source import ArraySource, DaskSource
+from dask_dml._data.collections.compute import compute, snapshot_function
+from dask_dml._data.collections.dask_arrays import RowValues, map_row_blocks
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
-from dask_dml._numerics.loss.losses import BrierLoss, Loss, SquaredLoss
-from dask_dml._numerics.matrix.operations import BlockMatrix
-from dask_dml._partitions.blocks.block_source import ArraySource, DaskSource
-from dask_dml._partitions.collections.compute import compute, snapshot_function
-from dask_dml._partitions.collections.dask_arrays import RowValues, map_row_blocks
+from dask_dml._math.loss.losses import BrierLoss, Loss, SquaredLoss
+from dask_dml._math.matrix.operations import BlockMatrix
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.param_validation import (
     Count,

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self
 import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml import _kernels
 from dask_dml._engine.sums import Payload, add_all
-from dask_dml._numerics.loss.compiled import compiled_loss
-from dask_dml._numerics.loss.losses import Loss
-from dask_dml._numerics.matrix.operations import BlockMatrix
-from dask_dml._numerics.matrix.sampling import Subsample
+from dask_dml._math import kernels
+from dask_dml._math.loss.compiled import compiled_loss
+from dask_dml._math.loss.losses import Loss
+from dask_dml._math.matrix.operations import BlockMatrix
+from dask_dml._math.matrix.sampling import Subsample
 from dask_dml._utils.batches import batch_slices
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._block_state import (
@@ -107,7 +107,7 @@ class BoostingSums(Payload):
 
     def __add__(self, other: Self) -> Self:
         total = self._copy(scores=add_all(self.scores, other.scores))
-        _kernels.add_boosting_sums(total, other._copy())
+        kernels.add_boosting_sums(total, other._copy())
         return total
 
     def _copy(self, scores: object = None) -> Self:
@@ -139,10 +139,10 @@ class BoostingSums(Payload):
                 "If the fit has diverged, lower learning_rate"
             )
         scales = np.empty(self.gradient_stats.shape[1], GRADIENT_SCALE)
-        _kernels.choose_scales(
+        kernels.choose_scales(
             np.ascontiguousarray(self.gradient_stats, np.float64),
             np.ascontiguousarray(self.magnitudes, np.int64),
-            training_weight=float(self.weight[_kernels.TRAINING]),
+            training_weight=float(self.weight[kernels.TRAINING]),
             rule=rule,
             scales=scales,
         )
@@ -162,7 +162,7 @@ class GradientStore(NamedTuple):
     is_validation: NDArray[np.bool_]
     fixed_magnitudes: NDArray[np.int64] | None  # which then replace those of the gradients
     is_drawn: NDArray[np.bool_]  # receives which samples the trees are trained on
-    contributions: NDArray[np.int32]  # see `_kernels/trees/gradients.h`
+    contributions: NDArray[np.int32]  # see `_math/kernels/trees/gradients.h`
     sums: BoostingSums
 
 
@@ -224,12 +224,12 @@ class BoostingBlockState(TreeBlockState):
             self._contributions = np.empty(shape, np.int32)
         self.is_quantized = False
         store = self._make_store(objective)
-        _kernels.draw_samples(store, objective.get_subsample(n_finished // n_trees))
+        kernels.draw_samples(store, objective.get_subsample(n_finished // n_trees))
         if (loss := compiled_loss(objective.loss)) is None:
             self._evaluate_in_python(objective.loss, store)
         else:
-            _kernels.compute_gradients(loss, self.raw_predictions, self._targets, store)
-        _kernels.summarize_gradients(store)
+            kernels.compute_gradients(loss, self.raw_predictions, self._targets, store)
+        kernels.summarize_gradients(store)
         scorer = objective.scorer
         scores = None if scorer is None else scorer.summarize(self.samples, self.raw_predictions)
         # The mask has a single row, because all trees of an iteration share the subsample.
@@ -248,7 +248,7 @@ class BoostingBlockState(TreeBlockState):
             loss=np.empty(2),
             weight=np.empty(2),
             gradient_stats=np.empty((len(GradientStats._fields), len(objective.baseline))),
-            magnitudes=np.empty((2, _kernels.N_EXPONENTS), np.int64),
+            magnitudes=np.empty((2, kernels.N_EXPONENTS), np.int64),
         )
         return GradientStore(
             first=samples.first,
@@ -276,7 +276,7 @@ class BoostingBlockState(TreeBlockState):
                 hessian=_transpose_for_kernel(terms.hessian),
                 coupling=_transpose_for_kernel(terms.coupling),
             )
-            _kernels.store_gradients(derivatives, batch.start, store)
+            kernels.store_gradients(derivatives, batch.start, store)
 
     @cached_property
     def _weight_magnitudes(self) -> NDArray[np.int64]:
@@ -288,8 +288,8 @@ class BoostingBlockState(TreeBlockState):
         weight = np.empty(0) if self.samples.weight is None else self.samples.weight
         with np.errstate(over="ignore"):  # `BoostingSums.choose_scales` reports that.
             largest = np.outer(weight, [1.0, _MAX_LOG_LOSS_HESSIAN]).astype(np.float32)
-        counts = np.zeros((2, _kernels.N_EXPONENTS), np.int64)
-        _kernels.count_exponents(largest.ravel().view(np.int32), counts)
+        counts = np.zeros((2, kernels.N_EXPONENTS), np.int64)
+        kernels.count_exponents(largest.ravel().view(np.int32), counts)
         return counts
 
     @property
@@ -300,7 +300,7 @@ class BoostingBlockState(TreeBlockState):
     def quantize(self, scales: NDArray[Any], start: StartTrees) -> None:
         """Convert the gradients and hessians to packed integers in place, once per batch."""
         if not self.is_quantized:
-            _kernels.quantize_gradients(*self.unrounded, get_rounding_seed(start), scales)
+            kernels.quantize_gradients(*self.unrounded, get_rounding_seed(start), scales)
             self.is_quantized = True
 
     def bin_residuals(
@@ -319,7 +319,7 @@ class BoostingBlockState(TreeBlockState):
             return bin_digits(ranks)
         # Out-of-bag samples keep the -1, which matches no residual.
         upper_of_sample = np.full(len(ranks), -1)
-        spans = self.spans[leaves, _kernels.IN_BAG]
+        spans = self.spans[leaves, kernels.IN_BAG]
         for (start, stop), upper_bits in zip(spans, upper, strict=True):
             upper_of_sample[self.sample_indices[0, start:stop]] = upper_bits
         return bin_digits(ranks, upper_of_sample)

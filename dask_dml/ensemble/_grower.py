@@ -1,8 +1,8 @@
 """The tree grower: best-first (leaf-wise) growth, splitting many nodes per request to the workers.
 
 The grower decides which nodes to split. Finding a node's best split and the values of its children
-is left to the solvers, whose kernels are in `_kernels/trees/splits.cpp` for boosting and in
-`_kernels/trees/impurity.cpp` for forests.
+is left to the solvers, whose kernels are in `_math/kernels/trees/splits.cpp` for boosting and in
+`_math/kernels/trees/impurity.cpp` for forests.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml import _kernels
+from dask_dml._math import kernels
 from dask_dml._utils.arrays import squeeze_outputs
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._binning import BinLayout
 from dask_dml.ensemble._predictor import Trees
 
 _MAX_INITIAL_NODES_PER_TREE = 2**15
-# See `Node` in `_kernels/trees/nodes.h`.
+# See `Node` in `_math/kernels/trees/nodes.h`.
 NODE = np.dtype(
     [
         ("tree", np.int64),
@@ -46,7 +46,7 @@ NODE = np.dtype(
 
 
 class NodeTable(NamedTuple):
-    """The m nodes of a batch of trees; see `_kernels/trees/nodes.h`."""
+    """The m nodes of a batch of trees; see `_math/kernels/trees/nodes.h`."""
 
     nodes: NDArray[Any]  # of dtype `NODE`, shape (m,)
     values: Array  # shape (m, values per node)
@@ -251,7 +251,7 @@ class TreeGrower:
         self.n_known = 0  # how many of the `splits` the blocks received in earlier steps
         self.pending = np.empty(0, np.int64)
         growth = self._pack()
-        _kernels.plant_roots(growth, paths, max_value)
+        kernels.plant_roots(growth, paths, max_value)
         self.take_back(growth)
 
     @property
@@ -294,7 +294,7 @@ class TreeGrower:
         The smaller child of each new split becomes pending, if its children should be examined.
         """
         growth = self._pack()
-        _kernels.split_best_nodes(growth)
+        kernels.split_best_nodes(growth)
         self.take_back(growth)
 
     def _pack(self) -> Growth:
@@ -316,7 +316,7 @@ class TreeGrower:
     def _flatten(self, shrinkage: float = 1.0) -> FlatTrees:
         """Return the trees as flat arrays in breadth-first order, without the displaced splits."""
         flat = FlatTrees.allocate(self.n_trees, self.n_trees + 2 * self._n_splits, self.table)
-        _kernels.flatten_trees(self._pack(), shrinkage, flat)
+        kernels.flatten_trees(self._pack(), shrinkage, flat)
         return flat
 
     @property
@@ -343,7 +343,7 @@ class TreeGrower:
             left = nodes["children"][parent]
             children = slice(left, left + 2)
             values[parent] = np.average(values[children, 0], weights=nodes["n_samples"][children])
-        _kernels.bound_children(self._pack(), parents)
+        kernels.bound_children(self._pack(), parents)
 
     def finish(
         self, outputs: NDArray[np.int64], shrinkage: float = 1.0

@@ -17,13 +17,19 @@ from sklearn.base import is_classifier
 from sklearn.metrics import get_scorer
 from sklearn.utils.validation import check_is_fitted
 
-from dask_dml._compat.sklearn import get_metric, is_passthrough_scorer, safe_indexing
+from dask_dml._call.runtime.supervision import supervised
+from dask_dml._data.blocks.block_source import ArraySource, Source
+from dask_dml._data.collections.conversion import unwrap_array
+from dask_dml._data.collections.coordinates import check_same_coordinates
+from dask_dml._data.collections.dask_frames import as_predictions
+from dask_dml._data.inputs.rows import Rows, open_rows
+from dask_dml._data.values.origins import Role
+from dask_dml._data.values.targets import check_offset
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.executor import Executor
 from dask_dml._engine.query import Block
 from dask_dml._engine.solver import SequentialSolver
-from dask_dml._inputs.rows import Rows, open_rows
-from dask_dml._numerics.loss.losses import (
+from dask_dml._math.loss.losses import (
     CustomLoss,
     DevianceLoss,
     Loss,
@@ -31,16 +37,10 @@ from dask_dml._numerics.loss.losses import (
     make_log_loss,
     make_regression_loss,
 )
-from dask_dml._numerics.matrix.sampling import rank_rows
-from dask_dml._partitions.blocks.block_source import ArraySource, Source
-from dask_dml._partitions.collections.conversion import unwrap_array
-from dask_dml._partitions.collections.coordinates import check_same_coordinates
-from dask_dml._partitions.collections.dask_frames import as_predictions
-from dask_dml._partitions.values.origins import Role
-from dask_dml._partitions.values.targets import check_offset
-from dask_dml._runtime.supervision import supervised
+from dask_dml._math.matrix.sampling import rank_rows
 from dask_dml._utils.arrays import take_optional
 from dask_dml._utils.call_site import warn_at_call_site
+from dask_dml._utils.compat.sklearn import get_metric, is_passthrough_scorer, safe_indexing
 from dask_dml._utils.objects import join_reprs
 from dask_dml._utils.param_validation import (
     Count,
@@ -101,7 +101,7 @@ from dask_dml.metrics._scorer import (
 )
 
 if TYPE_CHECKING:
-    from dask_dml._partitions.collections.dask_arrays import RowArray
+    from dask_dml._data.collections.dask_arrays import RowArray
 
 # As in scikit-learn, `early_stopping="auto"` enables early stopping above this many samples.
 _AUTO_EARLY_STOPPING_ROWS = 10_000

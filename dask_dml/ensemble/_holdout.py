@@ -10,10 +10,10 @@ from typing import Self
 import numpy as np
 from numpy.typing import NDArray
 
+from dask_dml._data.values.origins import FeatureOrigin
 from dask_dml._engine.data_summary import EncodeTarget
 from dask_dml._engine.query import Block, Query
-from dask_dml._numerics.matrix.operations import BlockMatrix
-from dask_dml._partitions.values.origins import FeatureOrigin
+from dask_dml._math.matrix.operations import BlockMatrix
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._binning import as_floats, split_row_values
 from dask_dml.errors import DataError

@@ -13,12 +13,12 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml import _kernels
 from dask_dml._engine.held_chunks import OpenStates, get_open_states
 from dask_dml._engine.query import Block, Query, ShardResult
 from dask_dml._engine.sums import cover_blocks
-from dask_dml._numerics.loss.compiled import CompiledLoss
-from dask_dml._numerics.matrix.sampling import Subsample
+from dask_dml._math import kernels
+from dask_dml._math.loss.compiled import CompiledLoss
+from dask_dml._math.matrix.sampling import Subsample
 from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._block_state import StartTrees, TreeBlockState, lock_predictions
@@ -121,7 +121,7 @@ class GrowTrees(LocalGrowth):
         n_nodes = len(self.growth.table.nodes)
         blocks = [state.describe(self.start.objective, n_nodes) for state in states]
         with lock_predictions(states):
-            n_iterations = _kernels.grow_trees(self, blocks, is_quantized, opened.n_threads)
+            n_iterations = kernels.grow_trees(self, blocks, is_quantized, opened.n_threads)
             n_finished = self.start.n_finished + n_iterations * len(self.scales)
             for state in states:
                 state.n_finished = n_finished

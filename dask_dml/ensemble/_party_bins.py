@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 from dask_dml._engine.executor import Executor
 from dask_dml._engine.phases import Phase, TargetResult
 from dask_dml._engine.query import Block, Query
-from dask_dml._numerics.matrix.operations import BlockMatrix, Csr, take_rows
+from dask_dml._math.matrix.operations import BlockMatrix, Csr, take_rows
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._binning import SampleRows, check_sparse, scale_to_sample
 from dask_dml.ensemble._thresholds import BinSettings, Distribution, count_distinct, list_columns

@@ -9,8 +9,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml._partitions.collections.raw_columns import RawColumns
-from dask_dml._storage.parties.ownership import Slicing
+from dask_dml._data.collections.raw_columns import RawColumns
+from dask_dml._data.parties.ownership import Slicing
 from dask_dml._utils.objects import without_keys
 from dask_dml.ensemble._predictor import Trees
 from dask_dml.errors import IncompatibleError

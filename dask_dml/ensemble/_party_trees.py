@@ -18,17 +18,17 @@ import dask.array as da
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
-from dask_dml import _kernels
+from dask_dml._data.blocks.block_source import DaskSource, Source
+from dask_dml._data.blocks.parties.masked_sums import add_at_parties
+from dask_dml._data.blocks.parties.results import Placement
+from dask_dml._data.collections.chunking import split_rows
+from dask_dml._data.collections.dask_arrays import map_row_blocks
+from dask_dml._data.parties.federated_dataset import OwnedDataset
 from dask_dml._engine.executor import Executor, RoundResult
 from dask_dml._engine.phases import Phase, TargetResult
 from dask_dml._engine.query import Block, Query, QueryWrapper, StaleBlockError, Step
-from dask_dml._numerics.matrix.operations import BlockMatrix, take_rows
-from dask_dml._partitions.blocks.block_source import DaskSource, Source
-from dask_dml._partitions.blocks.parties.masked_sums import add_at_parties
-from dask_dml._partitions.blocks.parties.results import Placement
-from dask_dml._partitions.collections.chunking import split_rows
-from dask_dml._partitions.collections.dask_arrays import map_row_blocks
-from dask_dml._storage.parties.federated_dataset import OwnedDataset
+from dask_dml._math import kernels
+from dask_dml._math.matrix.operations import BlockMatrix, take_rows
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._binning import BinLayout, Binner, map_to_bins
 from dask_dml.ensemble._block_state import (
@@ -54,14 +54,14 @@ Sides = NDArray[np.uint8]
 _BYTE_BITS = 8
 # If a byte of sides is taken for a bin, bitset k sends those rows left whose bit k is set.
 _BITSETS = np.packbits(
-    np.arange(_kernels.NARROW_BINS) >> np.arange(_BYTE_BITS)[:, None] & 1, axis=1, bitorder="little"
+    np.arange(kernels.NARROW_BINS) >> np.arange(_BYTE_BITS)[:, None] & 1, axis=1, bitorder="little"
 ).view(np.uint64)
 # A fit ends if the training state is lost this many times without any progress in between.
 _MAX_REPLAYS = 10
 
 
 def _lay_out_sides(n_bytes: int) -> BinLayout:
-    offsets = _kernels.NARROW_BINS * np.arange(n_bytes + 1)
+    offsets = kernels.NARROW_BINS * np.arange(n_bytes + 1)
     return BinLayout(n_bytes, offsets, np.zeros(n_bytes, np.int64), np.zeros(n_bytes, np.uint8))
 
 
@@ -124,7 +124,7 @@ class PartyBinners:
 
     def ask_for_sides(self, splits: Splits) -> list[_ComputeSides]:
         """Give each party its own splits, and no others."""
-        features = splits.table[:, _kernels.SPLIT_COLUMN]
+        features = splits.table[:, kernels.SPLIT_COLUMN]
         n_bytes = max(len(features) - 1, 0) // _BYTE_BITS + 1
         phases = []
         for layout, holds in zip(self.layouts, self.holds_feature, strict=True):
@@ -166,7 +166,7 @@ def _refer_to_sides(splits: Splits) -> Splits:
     """Return the same splits for the matrix of their sides, without features or thresholds."""
     bytes_, bits = np.divmod(np.arange(len(splits.table)), _BYTE_BITS)
     table = splits.table.copy()
-    table[:, _kernels.SPLIT_COLUMN] = bytes_
+    table[:, kernels.SPLIT_COLUMN] = bytes_
     return splits._replace(table=table, bitsets=_BITSETS[bits])
 
 
@@ -196,7 +196,7 @@ class _ListGradients(HistogramQuery[Any]):
         ((partition, contributions, *_),) = partition_blocks(states, self.splits, n_threads)
         state.quantize(self.scales, self.start)
         n_words = _count_gradient_words(self.scales)
-        spans = partition.spans[self.nodes[:, 0], _kernels.IN_BAG]
+        spans = partition.spans[self.nodes[:, 0], kernels.IN_BAG]
         lists = [np.diff(spans).ravel()]
         for (start, stop), tree in zip(spans, self.nodes[:, 1], strict=True):
             rows = partition.sample_indices.ravel()[start:stop]
@@ -241,7 +241,7 @@ class _SumGradients(Phase):
         for node, n_rows in enumerate(counts.tolist()):
             rows, words, rest = np.split(rest, [n_rows, (1 + n_words) * n_rows])
             arrays = _as_root(take_rows(bins, rows.astype(np.intp)), words, layout)
-            _kernels.build_histograms([arrays], layout, self.scales[[node]], root, sums[node])
+            kernels.build_histograms([arrays], layout, self.scales[[node]], root, sums[node])
         return sums[:, 0]
 
 

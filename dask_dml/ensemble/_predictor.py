@@ -9,8 +9,8 @@ from typing import Any, NamedTuple, Self
 import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml import _kernels
-from dask_dml._numerics.matrix.operations import BlockMatrix, Csr
+from dask_dml._math import kernels
+from dask_dml._math.matrix.operations import BlockMatrix, Csr
 from dask_dml._utils.batches import batch_slices
 from dask_dml._utils.serialization import check_arrays, require
 from dask_dml._utils.threads import map_row_batches
@@ -22,7 +22,7 @@ _PIECE_ROWS = 4096
 # The prediction kernel needs dense data. Sparse data is therefore converted in batches of at most
 # this many values, after dropping the features that no tree uses.
 _DENSE_BATCH_VALUES = 2**22
-# See `Move` in _kernels/trees/predictions.cpp.
+# See `Move` in _math/kernels/trees/predictions.cpp.
 _MOVE = np.dtype(
     [
         ("column", np.int64),
@@ -111,7 +111,7 @@ class Trees:
         if not len(self):
             return 0.0
         last_root = self.roots[-1, 0]
-        return _kernels.find_min_gain(self.gains[last_root:])
+        return kernels.find_min_gain(self.gains[last_root:])
 
     def take(self, first: int, stop: int) -> Self:
         """Return the trees with indices from ``first`` up to, but not including, ``stop``."""
@@ -233,7 +233,7 @@ class Trees:
             raw_predictions[:, batch] = contiguous
 
     def _add_dense(self, bins: NDArray[np.uint8], layout: BinLayout, out: Array) -> None:
-        _kernels.add_predictions(
+        kernels.add_predictions(
             np.ascontiguousarray(bins),
             layout=layout,
             trees=self.kernel_arrays,
@@ -285,10 +285,10 @@ class Trees:
         table = MoveTable(
             moves=np.empty(self._count_bit_runs(bitset_ends), _MOVE),
             starts=np.zeros(len(self) + 1, np.int64),
-            nodes=np.zeros((len(self), _kernels.MAX_SLOTS), np.int64),
+            nodes=np.zeros((len(self), kernels.MAX_SLOTS), np.int64),
             steps=np.zeros(len(self.children), _STEP),
         )
-        _kernels.build_moves(self.kernel_arrays, bitset_ends, table)
+        kernels.build_moves(self.kernel_arrays, bitset_ends, table)
         return table
 
     def _count_bit_runs(self, bitset_ends: NDArray[Any]) -> int:

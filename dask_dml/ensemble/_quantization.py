@@ -3,8 +3,8 @@
 Histograms are built from integers, whose sum does not depend on the order of addition. A sample's
 gradient, hessian and count are packed into one 64-bit integer, so a single addition updates all
 three. After at most 8,191 samples, the packed sums are flushed to the histograms, which hold
-32-bit integers, or 64-bit integers for very large datasets. `_kernels/trees/scales.cpp` chooses
-the quantization so that neither packed sums nor histograms can overflow.
+32-bit integers, or 64-bit integers for very large datasets. `_math/kernels/trees/scales.cpp`
+chooses the quantization so that neither packed sums nor histograms can overflow.
 
 If a few samples are so much larger than the others that packing would round those to zero, the
 gradients and hessians are instead converted to 64-bit integers and added separately.
@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 # Above this many samples, 32-bit sums would leave less than 8 quantization steps per sample, and
 # from 2**31 samples on, the counts would overflow.
 _MAX_SAMPLES_FOR_INT32 = 2**27
-# See `GradientScale` in `_kernels/trees/gradients.h`.
+# See `GradientScale` in `_math/kernels/trees/gradients.h`.
 GRADIENT_SCALE = np.dtype(
     [
         ("gradient", np.float64),

@@ -8,8 +8,8 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml import _kernels
-from dask_dml._numerics.matrix.operations import BlockMatrix
+from dask_dml._math import kernels
+from dask_dml._math.matrix.operations import BlockMatrix
 from dask_dml._utils.batches import batch_slices
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._predictor import Ensemble
@@ -71,12 +71,12 @@ def compute_shap_values(ensemble: Ensemble, X: BlockMatrix, outputs: range) -> A
         fractions=np.empty(n_nodes),
         counts=np.empty(n_nodes, np.int64),
     )
-    _kernels.trace_feature_paths(trees.kernel_arrays, trees.weights, paths)
+    kernels.trace_feature_paths(trees.kernel_arrays, trees.weights, paths)
     # Quadrature with n points is exact for polynomials up to degree 2 n - 1. Our integrand's degree
     # is less than the number of distinct features on a path from the root to a leaf.
     max_features = int(paths.counts.max(initial=0))
     n_needed = max(max_features / 2, 1)
-    n_points = math.ceil(n_needed / _kernels.LANES) * _kernels.LANES  # whole SIMD vectors
+    n_points = math.ceil(n_needed / kernels.LANES) * kernels.LANES  # whole SIMD vectors
     points = _make_quadrature(n_points)
 
     shap_values = np.zeros((X.shape[0], len(binner.columns), len(outputs)))
@@ -94,9 +94,9 @@ def compute_shap_values(ensemble: Ensemble, X: BlockMatrix, outputs: range) -> A
             outputs=positions[is_wanted],
             values=values[:, None].copy(),
         )
-        for span in batch_slices(n_points, _kernels.LANES):
+        for span in batch_slices(n_points, kernels.LANES):
             batch = np.ascontiguousarray(points[:, span])
-            _kernels.add_shap_values(
+            kernels.add_shap_values(
                 bins,
                 layout=binner.layout,
                 trees=one_output,

@@ -16,7 +16,7 @@ from dask_dml._engine.executor import Executor
 from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.query import Query, Step
 from dask_dml._engine.solver import Solver, State
-from dask_dml._numerics.matrix.sampling import rank_rows
+from dask_dml._math.matrix.sampling import rank_rows
 from dask_dml._utils.serialization import Encoded, decode
 from dask_dml._utils.typing import Array
 from dask_dml.ensemble._block_state import EnsembleObjective, InitBlockState, StartTrees

@@ -8,9 +8,9 @@ from typing import Self
 import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml import _kernels
 from dask_dml._engine.miscalculation import MISCALCULATED
 from dask_dml._engine.sums import Payload
+from dask_dml._math import kernels
 
 CELL_BYTES = 24  # at most
 WRONG_HISTOGRAMS = f"the histograms of a node do not match its bins, so {MISCALCULATED}"
@@ -18,7 +18,7 @@ WRONG_HISTOGRAMS = f"the histograms of a node do not match its bins, so {MISCALC
 
 @dataclass(frozen=True, slots=True)
 class SparseHistograms(Payload):
-    """The occupied cells of some nodes' histograms; see `_kernels/trees/cells.h`."""
+    """The occupied cells of some nodes' histograms; see `_math/kernels/trees/cells.h`."""
 
     cells: NDArray[np.int64]
     starts: NDArray[np.int64]  # Node i has `cells[starts[i] : starts[i + 1]]`; empty for no cells.
@@ -35,7 +35,7 @@ class SparseHistograms(Payload):
             return self if self.is_malformed else other
         cells = np.empty((len(self.cells) + len(other.cells), self.cells.shape[1]), np.int64)
         starts = np.empty_like(self.starts)
-        _kernels.add_sparse_histograms(self, other, self.count_bits, cells=cells, starts=starts)
+        kernels.add_sparse_histograms(self, other, self.count_bits, cells=cells, starts=starts)
         return type(self)(cells[: starts[-1]], starts, self.count_bits)
 
     @property

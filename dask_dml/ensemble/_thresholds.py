@@ -1,4 +1,4 @@
-"""Learns the thresholds of numeric features. The rules are in `_kernels/trees/thresholds.cpp`."""
+"""Learns the thresholds of numeric features; see `_math/kernels/trees/thresholds.cpp`."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml import _kernels
-from dask_dml._numerics.matrix.operations import is_csr
+from dask_dml._math import kernels
+from dask_dml._math.matrix.operations import is_csr
 from dask_dml._utils.batches import batch_slices
 from dask_dml._utils.resources import n_cores
 from dask_dml._utils.typing import Array
@@ -40,15 +40,15 @@ class Distribution(NamedTuple):
         """Return the index of the last value below each threshold, and the thresholds."""
         ends = np.full(settings.max_bins, -1, np.int64)
         thresholds = np.empty(settings.max_bins)
-        length = _kernels.divide_distribution(self, settings, ends, thresholds)
-        return None if length == _kernels.UNSPLITTABLE else (ends[ends >= 0], thresholds[:length])
+        length = kernels.divide_distribution(self, settings, ends, thresholds)
+        return None if length == kernels.UNSPLITTABLE else (ends[ends >= 0], thresholds[:length])
 
 
 def count_distinct(column: NDArray[Any], n_rows: int) -> Distribution:
     """Count the values other than NaN. The column may omit some zeros of its ``n_rows`` values."""
     values = np.empty(len(column) + 1)
     counts = np.empty(len(column) + 1, np.int64)
-    length = _kernels.count_distinct(np.sort(column.astype(np.float64)), n_rows, values, counts)
+    length = kernels.count_distinct(np.sort(column.astype(np.float64)), n_rows, values, counts)
     return Distribution(values[:length], counts[:length])
 
 
@@ -64,7 +64,7 @@ def copy_columns(rows: NDArray[Any], columns: slice) -> NDArray[Any]:
     """Return the transpose of some columns of a C-ordered matrix, faster than NumPy would."""
     start, stop, _ = columns.indices(rows.shape[1])
     copy = np.empty((stop - start, len(rows)), rows.dtype)
-    _kernels.copy_columns(rows, start, copy)
+    kernels.copy_columns(rows, start, copy)
     return copy
 
 
@@ -104,6 +104,6 @@ def _learn_columns(
 ) -> list[tuple[int, Array]]:
     thresholds = np.empty((len(starts) - 1, settings.max_bins))
     lengths = np.empty(len(thresholds), np.int64)
-    _kernels.learn_thresholds(values, starts, settings, thresholds, lengths)
-    usable = np.flatnonzero(lengths != _kernels.UNSPLITTABLE).tolist()
+    kernels.learn_thresholds(values, starts, settings, thresholds, lengths)
+    usable = np.flatnonzero(lengths != kernels.UNSPLITTABLE).tolist()
     return [(first_column + j, thresholds[j, : lengths[j]].copy()) for j in usable]

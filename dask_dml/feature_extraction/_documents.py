@@ -15,19 +15,19 @@ import dask.array as da
 import pandas as pd
 from dask.delayed import Delayed, delayed
 
-from dask_dml._faults.interrupts import spare_workers
-from dask_dml._inputs.rows import Rows
-from dask_dml._inputs.transformer_input import FrameInput, LazyInput, MemoryInput
-from dask_dml._numerics.matrix.operations import BlockMatrix
-from dask_dml._partitions.collections.conversion import unwrap_array
-from dask_dml._partitions.collections.dask_arrays import known_lengths
-from dask_dml._partitions.collections.dask_frames import (
+from dask_dml._data.collections.conversion import unwrap_array
+from dask_dml._data.collections.dask_arrays import known_lengths
+from dask_dml._data.collections.dask_frames import (
     EncodedRows,
     GivenAs,
     compose_converters,
     is_dask_frame,
 )
-from dask_dml._partitions.values.dtypes import is_missing_value, value_type
+from dask_dml._data.inputs.rows import Rows
+from dask_dml._data.inputs.transformer_input import FrameInput, LazyInput, MemoryInput
+from dask_dml._data.values.dtypes import is_missing_value, value_type
+from dask_dml._faults.interrupts import spare_workers
+from dask_dml._math.matrix.operations import BlockMatrix
 from dask_dml._utils.packing import unpickle
 from dask_dml.errors import DataError
 
@@ -75,7 +75,7 @@ def _open_parts(
     parts: Iterable[Delayed], given_as: GivenAs, lengths: tuple[int, ...] | None
 ) -> FrameInput:
     """Open the partitions of a Dask Bag, or the chunks of an array."""
-    from dask_dml._compat.dask import join_partitions
+    from dask_dml._utils.compat.dask import join_partitions
 
     frames = [delayed(_as_frame, pure=True)(part) for part in parts]
     return FrameInput(join_partitions(frames, meta=_as_frame([])), given_as, lengths=lengths)

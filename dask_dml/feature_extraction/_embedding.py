@@ -21,11 +21,11 @@ from numpy.typing import NDArray
 from sklearn.base import BaseEstimator, ClassNamePrefixFeaturesOutMixin, TransformerMixin
 from sklearn.utils.validation import check_is_fitted
 
-from dask_dml._compat.sklearn import enable_set_output
-from dask_dml._inputs.set_output import in_container
-from dask_dml._inputs.transformer_input import LazyInput
-from dask_dml._storage.models.persistence import SavedWhole
+from dask_dml._data.inputs.set_output import in_container
+from dask_dml._data.inputs.transformer_input import LazyInput
+from dask_dml._data.models.persistence import SavedWhole
 from dask_dml._utils.batches import iter_batches
+from dask_dml._utils.compat.sklearn import enable_set_output
 from dask_dml._utils.forks import freed_after_fork
 from dask_dml._utils.param_validation import (
     Count,

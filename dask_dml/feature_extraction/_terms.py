@@ -14,8 +14,8 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy.sparse import csr_matrix, vstack
 
-from dask_dml._partitions.values.category_keys import ABSENT
-from dask_dml._partitions.values.distinct_values import (
+from dask_dml._data.values.category_keys import ABSENT
+from dask_dml._data.values.distinct_values import (
     CodeLookup,
     PartialCounts,
     Values,

@@ -22,26 +22,26 @@ from scipy.sparse import csr_matrix
 from sklearn.base import BaseEstimator
 from sklearn.utils.validation import check_is_fitted
 
-from dask_dml._compat.sklearn import (
+from dask_dml._call.fit_wrapper import FitsNearWorkers
+from dask_dml._call.runtime.supervision import supervised
+from dask_dml._data.collections.compute import compute_sum, to_parts
+from dask_dml._data.collections.dask_arrays import (
+    refuse_extra_dimensions,
+)
+from dask_dml._data.encoding.summarize import Summarizer
+from dask_dml._data.inputs.containers import as_float_type
+from dask_dml._data.inputs.coordinates import check_coordinates, remember_coordinates
+from dask_dml._data.inputs.rows import open_rows
+from dask_dml._data.inputs.transformer_input import FrameInput
+from dask_dml._data.models.persistence import SavedWhole
+from dask_dml._data.values.distinct_values import CodeLookup
+from dask_dml._utils.compat.sklearn import (
     check_vocabulary,
     get_tfidf_transformer,
     prepare_vectorizer,
     set_tfidf_transformer,
     validate_params,
 )
-from dask_dml._fit_wrapper import FitsNearWorkers
-from dask_dml._inputs.containers import as_float_type
-from dask_dml._inputs.coordinates import check_coordinates, remember_coordinates
-from dask_dml._inputs.rows import open_rows
-from dask_dml._inputs.transformer_input import FrameInput
-from dask_dml._partitions.collections.compute import compute_sum, to_parts
-from dask_dml._partitions.collections.dask_arrays import (
-    refuse_extra_dimensions,
-)
-from dask_dml._partitions.values.distinct_values import CodeLookup
-from dask_dml._runtime.supervision import supervised
-from dask_dml._storage.models.persistence import SavedWhole
-from dask_dml._tables.encoding.summarize import Summarizer
 from dask_dml._utils.dask_ml_names import refuse_dask_ml_name
 from dask_dml._utils.objects import index_by_value
 from dask_dml.errors import DataError

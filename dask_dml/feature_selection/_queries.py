@@ -9,15 +9,15 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from dask_dml._data.values.targets import TargetKind
 from dask_dml._engine.data_summary import DataSummaryQuery
 from dask_dml._engine.query import Block, Query
-from dask_dml._numerics.loss.losses import SquaredLoss
-from dask_dml._numerics.matrix.categorical import CategoricalBlock, expand_codes
-from dask_dml._numerics.matrix.operations import BlockMatrix, take_columns
-from dask_dml._numerics.matrix.statistics import ColumnStatistics, Moments, column_statistics
-from dask_dml._partitions.values.targets import TargetKind
-from dask_dml._solvers.linear_sums.block_sums import block_statistics
-from dask_dml._solvers.linear_sums.request import Request
+from dask_dml._engine.solvers.linear_sums.block_sums import block_statistics
+from dask_dml._engine.solvers.linear_sums.request import Request
+from dask_dml._math.loss.losses import SquaredLoss
+from dask_dml._math.matrix.categorical import CategoricalBlock, expand_codes
+from dask_dml._math.matrix.operations import BlockMatrix, take_columns
+from dask_dml._math.matrix.statistics import ColumnStatistics, Moments, column_statistics
 from dask_dml._utils.arrays import aligned_floats
 
 

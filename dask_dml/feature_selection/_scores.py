@@ -11,9 +11,9 @@ import sklearn.feature_selection
 from scipy.special import chdtrc, fdtrc
 from sklearn.base import ClassifierMixin, RegressorMixin
 
+from dask_dml._data.inputs.rows import get_parties, open_rows
 from dask_dml._engine.class_sums import ClassQuery, compute_class_moments, compute_class_totals
 from dask_dml._engine.query import Query
-from dask_dml._inputs.rows import get_parties, open_rows
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.objects import shorten_reprs
 from dask_dml._utils.typing import Array

@@ -15,22 +15,22 @@ from scipy.sparse import eye_array
 from sklearn.base import BaseEstimator
 from sklearn.utils.validation import check_is_fitted
 
-from dask_dml._compat.sklearn import validate_params, with_default_output
-from dask_dml._fit_wrapper import FitsNearWorkers
-from dask_dml._inputs.containers import RowFunction
-from dask_dml._inputs.coordinates import check_coordinates, remember_coordinates
-from dask_dml._inputs.interop import takes_lazy_data
-from dask_dml._inputs.raw_input import get_raw_columns, read_like_training
-from dask_dml._inputs.rows import Rows, open_rows
-from dask_dml._inputs.set_output import RowTransformer
-from dask_dml._numerics.matrix.categorical import expand_codes
-from dask_dml._numerics.matrix.operations import BlockMatrix, Csr
-from dask_dml._partitions.collections.conversion import is_frame
-from dask_dml._partitions.collections.dask_arrays import refuse_extra_dimensions
-from dask_dml._runtime.runtime import default_runtime
-from dask_dml._storage.models.persistence import SavedWhole
-from dask_dml._tables.encoding.encoders import NamedBlock
+from dask_dml._call.fit_wrapper import FitsNearWorkers
+from dask_dml._call.runtime.runtime import default_runtime
+from dask_dml._data.collections.conversion import is_frame
+from dask_dml._data.collections.dask_arrays import refuse_extra_dimensions
+from dask_dml._data.encoding.encoders import NamedBlock
+from dask_dml._data.inputs.containers import RowFunction
+from dask_dml._data.inputs.coordinates import check_coordinates, remember_coordinates
+from dask_dml._data.inputs.interop import takes_lazy_data
+from dask_dml._data.inputs.raw_input import get_raw_columns, read_like_training
+from dask_dml._data.inputs.rows import Rows, open_rows
+from dask_dml._data.inputs.set_output import RowTransformer
+from dask_dml._data.models.persistence import SavedWhole
+from dask_dml._math.matrix.categorical import expand_codes
+from dask_dml._math.matrix.operations import BlockMatrix, Csr
 from dask_dml._utils.call_site import warn_at_call_site
+from dask_dml._utils.compat.sklearn import validate_params, with_default_output
 from dask_dml._utils.functions import SavedFunction
 from dask_dml._utils.typing import Array
 from dask_dml.core._features import FeatureSchema

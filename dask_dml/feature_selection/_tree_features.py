@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from dask_dml._inputs.rows import Rows
+from dask_dml._data.inputs.rows import Rows
 from dask_dml._utils.typing import Array
 from dask_dml.impute import SimpleImputer
 from dask_dml.preprocessing import OneHotEncoder

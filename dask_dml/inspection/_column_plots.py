@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 import numpy as np
 import pandas as pd
 
-from dask_dml._html.formats import format_percent, shorten_names
+from dask_dml._utils.html.formats import format_percent, shorten_names
 from dask_dml._utils.objects import shorten_list
 from dask_dml._utils.typing import Array
 from dask_dml.inspection._effects import STABILITY, stability_index
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
-    from dask_dml._tables.block_statistics import Columns
+    from dask_dml._data.block_statistics import Columns
     from dask_dml.inspection._raw_columns import RawColumn
 
 _PER_ROW = 3

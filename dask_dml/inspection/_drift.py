@@ -9,17 +9,17 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pandas as pd
 
-from dask_dml._html.printed import Printed
-from dask_dml._monitoring.stages import report_stage, with_progress
-from dask_dml._numerics.matrix.statistics import (
+from dask_dml._call.monitoring.stages import report_stage, with_progress
+from dask_dml._data.block_statistics import (
+    MEDIAN_RANK,
+    Columns,
+)
+from dask_dml._math.matrix.statistics import (
     Counts,
     Quantiles,
     indicator_statistics,
 )
-from dask_dml._tables.block_statistics import (
-    MEDIAN_RANK,
-    Columns,
-)
+from dask_dml._utils.html.printed import Printed
 from dask_dml._utils.objects import shorten_list
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError

@@ -8,7 +8,7 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy.special import chdtrc
 
-from dask_dml._numerics.matrix.statistics import (
+from dask_dml._math.matrix.statistics import (
     ColumnStatistics,
 )
 from dask_dml._utils.typing import Array

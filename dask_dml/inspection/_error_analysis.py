@@ -10,10 +10,10 @@ import numpy as np
 import pandas as pd
 from numpy.typing import NDArray
 
+from dask_dml._data.values.parse_warnings import MIN_NAMED_ROWS
 from dask_dml._engine.sums import Collected
-from dask_dml._html.formats import format_number, format_percent
-from dask_dml._partitions.values.parse_warnings import MIN_NAMED_ROWS
 from dask_dml._utils.arrays import locate_largest
+from dask_dml._utils.html.formats import format_number, format_percent
 from dask_dml._utils.typing import Array
 from dask_dml.inspection._error_checks import name_measure
 from dask_dml.inspection._group_errors import average_terms, compare_outputs

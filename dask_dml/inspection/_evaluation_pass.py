@@ -25,23 +25,23 @@ from numpy.typing import ArrayLike, NDArray
 from sklearn.base import BaseEstimator, is_classifier
 from sklearn.utils import check_consistent_length
 
-from dask_dml._compat.sklearn import safe_indexing
-from dask_dml._inputs.raw_input import get_raw_columns
-from dask_dml._inputs.rows import Rows
-from dask_dml._numerics.matrix.categorical import CategoricalBlock
-from dask_dml._numerics.matrix.operations import as_dense
-from dask_dml._partitions.collections.conversion import as_standard, lazy_arrays
-from dask_dml._partitions.collections.dask_arrays import align_row_chunks, known_lengths
-from dask_dml._partitions.collections.dask_frames import open_blocks, unchanged
-from dask_dml._partitions.values.dates import name_zone
-from dask_dml._partitions.values.dtypes import NUMBER, TIME, kind_of, type_of
-from dask_dml._partitions.values.floats import read_floats
-from dask_dml._partitions.values.names import default_names
-from dask_dml._partitions.values.plain_values import plain_values
-from dask_dml._partitions.values.times import read_times
-from dask_dml._tables.encoding.category_codes import as_table
-from dask_dml._tables.encoding.encoders import NamedBlock, NumberEncoder, TimeEncoder
+from dask_dml._data.collections.conversion import as_standard, lazy_arrays
+from dask_dml._data.collections.dask_arrays import align_row_chunks, known_lengths
+from dask_dml._data.collections.dask_frames import open_blocks, unchanged
+from dask_dml._data.encoding.category_codes import as_table
+from dask_dml._data.encoding.encoders import NamedBlock, NumberEncoder, TimeEncoder
+from dask_dml._data.inputs.raw_input import get_raw_columns
+from dask_dml._data.inputs.rows import Rows
+from dask_dml._data.values.dates import name_zone
+from dask_dml._data.values.dtypes import NUMBER, TIME, kind_of, type_of
+from dask_dml._data.values.floats import read_floats
+from dask_dml._data.values.names import default_names
+from dask_dml._data.values.plain_values import plain_values
+from dask_dml._data.values.times import read_times
+from dask_dml._math.matrix.categorical import CategoricalBlock
+from dask_dml._math.matrix.operations import as_dense
 from dask_dml._utils.arrays import take_optional
+from dask_dml._utils.compat.sklearn import safe_indexing
 from dask_dml._utils.objects import without_none
 from dask_dml._utils.pipelines import list_first_steps
 from dask_dml._utils.resources import n_cores

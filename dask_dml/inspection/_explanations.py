@@ -18,15 +18,15 @@ from sklearn.pipeline import make_pipeline
 from sklearn.utils import Bunch, check_random_state
 from sklearn.utils.validation import check_is_fitted
 
-from dask_dml._compat.stdlib import filtering_warnings
-from dask_dml._inputs.containers import open_container, table_of
-from dask_dml._inputs.raw_input import read_like_training
-from dask_dml._inputs.rows import Rows
-from dask_dml._monitoring.stages import report_stage, with_progress
-from dask_dml._numerics.matrix.operations import as_csr, as_dense
-from dask_dml._partitions.collections.compute import compute
-from dask_dml._partitions.values.names import default_names
-from dask_dml._runtime.supervision import supervised
+from dask_dml._call.monitoring.stages import report_stage, with_progress
+from dask_dml._call.runtime.supervision import supervised
+from dask_dml._data.collections.compute import compute
+from dask_dml._data.inputs.containers import open_container, table_of
+from dask_dml._data.inputs.raw_input import read_like_training
+from dask_dml._data.inputs.rows import Rows
+from dask_dml._data.values.names import default_names
+from dask_dml._math.matrix.operations import as_csr, as_dense
+from dask_dml._utils.compat.stdlib import filtering_warnings
 from dask_dml._utils.objects import shorten_reprs
 from dask_dml._utils.pipelines import get_wrapped
 from dask_dml._utils.typing import Array

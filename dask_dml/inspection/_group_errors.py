@@ -15,7 +15,7 @@ import pandas as pd
 from numpy.typing import NDArray
 from scipy.special import betainc, gammainc, gammaincc, ndtr
 
-from dask_dml._partitions.values.parse_warnings import MIN_NAMED_ROWS
+from dask_dml._data.values.parse_warnings import MIN_NAMED_ROWS
 from dask_dml._utils.typing import Array
 from dask_dml.inspection._effects import SIGNIFICANCE
 from dask_dml.metrics._outputs import Outputs, compute_class_indices

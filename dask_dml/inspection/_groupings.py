@@ -12,9 +12,9 @@ import pandas as pd
 import scipy.sparse
 from numpy.typing import NDArray
 
-from dask_dml._partitions.values.category_names import category_name
-from dask_dml._partitions.values.factorized import factorize
-from dask_dml._partitions.values.parse_warnings import MIN_NAMED_ROWS
+from dask_dml._data.values.category_names import category_name
+from dask_dml._data.values.factorized import factorize
+from dask_dml._data.values.parse_warnings import MIN_NAMED_ROWS
 from dask_dml._utils.typing import Array
 
 MISSING = "missing"

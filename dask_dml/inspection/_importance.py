@@ -18,13 +18,13 @@ from scipy.special import softmax
 from sklearn.base import BaseEstimator, clone
 from sklearn.utils.validation import has_fit_parameter
 
-from dask_dml._compat.sklearn import safe_indexing
-from dask_dml._inputs.encoded_features import list_steps_means
-from dask_dml._monitoring.stages import report_stage
-from dask_dml._partitions.values.category_names import category_name
-from dask_dml._partitions.values.factorized import factorize
-from dask_dml._partitions.values.parse_warnings import MIN_NAMED_ROWS
+from dask_dml._call.monitoring.stages import report_stage
+from dask_dml._data.inputs.encoded_features import list_steps_means
+from dask_dml._data.values.category_names import category_name
+from dask_dml._data.values.factorized import factorize
+from dask_dml._data.values.parse_warnings import MIN_NAMED_ROWS
 from dask_dml._utils.arrays import locate_largest
+from dask_dml._utils.compat.sklearn import safe_indexing
 from dask_dml._utils.typing import Array
 from dask_dml.errors import IncompatibleError
 from dask_dml.inspection._error_analysis import RARE_SHARE

@@ -13,10 +13,10 @@ from numpy.typing import NDArray
 from sklearn.base import BaseEstimator
 from sklearn.preprocessing import OneHotEncoder
 
-from dask_dml._inputs.raw_input import get_raw_columns
-from dask_dml._numerics.matrix.operations import as_csr
-from dask_dml._partitions.values.parse_warnings import MIN_NAMED_ROWS
-from dask_dml._partitions.values.plain_values import as_pandas
+from dask_dml._data.inputs.raw_input import get_raw_columns
+from dask_dml._data.values.parse_warnings import MIN_NAMED_ROWS
+from dask_dml._data.values.plain_values import as_pandas
+from dask_dml._math.matrix.operations import as_csr
 from dask_dml._utils.pipelines import iter_unwrapped_steps, walk_steps
 
 # These match wherever no letter or digit comes before, or after.

@@ -11,15 +11,15 @@ import numpy as np
 import pandas as pd
 from numpy.typing import NDArray
 
-from dask_dml._html.formats import (
+from dask_dml._data.values.floats import read_floats
+from dask_dml._math.matrix.statistics import ColumnStatistics
+from dask_dml._utils.html.formats import (
     count_digits,
     format_number,
     format_percent,
     format_time,
     shorten_names,
 )
-from dask_dml._numerics.matrix.statistics import ColumnStatistics
-from dask_dml._partitions.values.floats import read_floats
 from dask_dml._utils.objects import shorten_reprs, shorten_text
 from dask_dml._utils.typing import Array
 from dask_dml.inspection._raw_columns import RawColumn

@@ -16,11 +16,11 @@ from numpy.typing import NDArray
 from scipy.special import expit
 from sklearn.base import BaseEstimator
 
+from dask_dml._call.runtime.study import refuse_in_study
+from dask_dml._data.blocks.parties.access import MIN_GROUP_ROWS
+from dask_dml._data.collections.indexing import count_samples
+from dask_dml._data.inputs.rows import Rows
 from dask_dml._engine.query import Block
-from dask_dml._inputs.rows import Rows
-from dask_dml._partitions.blocks.parties.access import MIN_GROUP_ROWS
-from dask_dml._partitions.collections.indexing import count_samples
-from dask_dml._runtime.study import refuse_in_study
 from dask_dml._utils.typing import Array
 from dask_dml.inspection._error_analysis import (
     METRIC_TEXTS,

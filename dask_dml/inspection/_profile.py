@@ -15,23 +15,10 @@ import pandas as pd
 import scipy.sparse
 from numpy.typing import ArrayLike, NDArray
 
-from dask_dml._engine.query import Block
-from dask_dml._html.formats import format_count, format_percent, format_shape
-from dask_dml._html.printed import Printed
-from dask_dml._html.rendering import render, wrap_for_notebook
-from dask_dml._inputs.rows import Rows, open_rows
-from dask_dml._monitoring.stages import with_progress
-from dask_dml._numerics.matrix.operations import BlockMatrix, as_csr, as_dense
-from dask_dml._numerics.matrix.statistics import ColumnStatistics, indicator_statistics
-from dask_dml._partitions.collections.base_dataset import BaseDataset
-from dask_dml._partitions.collections.integer_features import widen_integers
-from dask_dml._partitions.collections.raw_columns import RawColumns, name_categories
-from dask_dml._runtime.party_sums import SelectMatrix, describe_columns, open_party_sums
-from dask_dml._runtime.study import get_site
-from dask_dml._storage.parties.federated_dataset import JoinedRows
-from dask_dml._storage.zarr.dataset import open_single_dataset
-from dask_dml._storage.zarr.write_dataset import read_rows
-from dask_dml._tables.block_statistics import (
+from dask_dml._call.monitoring.stages import with_progress
+from dask_dml._call.runtime.party_sums import SelectMatrix, describe_columns, open_party_sums
+from dask_dml._call.runtime.study import get_site
+from dask_dml._data.block_statistics import (
     RANKS,
     SHOWN_RANKS,
     Columns,
@@ -42,7 +29,20 @@ from dask_dml._tables.block_statistics import (
     summarize,
     summarize_sample,
 )
-from dask_dml._tables.encoding.summaries import count_drawn_rows
+from dask_dml._data.collections.base_dataset import BaseDataset
+from dask_dml._data.collections.integer_features import widen_integers
+from dask_dml._data.collections.raw_columns import RawColumns, name_categories
+from dask_dml._data.encoding.summaries import count_drawn_rows
+from dask_dml._data.inputs.rows import Rows, open_rows
+from dask_dml._data.parties.federated_dataset import JoinedRows
+from dask_dml._data.zarr.dataset import open_single_dataset
+from dask_dml._data.zarr.write_dataset import read_rows
+from dask_dml._engine.query import Block
+from dask_dml._math.matrix.operations import BlockMatrix, as_csr, as_dense
+from dask_dml._math.matrix.statistics import ColumnStatistics, indicator_statistics
+from dask_dml._utils.html.formats import format_count, format_percent, format_shape
+from dask_dml._utils.html.printed import Printed
+from dask_dml._utils.html.rendering import render, wrap_for_notebook
 from dask_dml._utils.objects import join_reprs, shorten_reprs
 from dask_dml._utils.paths import without_secrets
 from dask_dml.errors import DataError

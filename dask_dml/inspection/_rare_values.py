@@ -6,9 +6,9 @@ import numpy as np
 import pandas as pd
 from numpy.typing import NDArray
 
-from dask_dml._numerics.matrix.statistics import Counts, Quantiles
-from dask_dml._tables.block_statistics import MEDIAN_RANK, Columns
-from dask_dml._tables.encoding.select_encoder import assign_to_bins
+from dask_dml._data.block_statistics import MEDIAN_RANK, Columns
+from dask_dml._data.encoding.select_encoder import assign_to_bins
+from dask_dml._math.matrix.statistics import Counts, Quantiles
 from dask_dml._utils.typing import Array
 from dask_dml.inspection._effects import NOT_COMPARED, Effect, stability_index
 

@@ -10,32 +10,32 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 import pandas as pd
 
-from dask_dml._inputs.containers import Table
-from dask_dml._numerics.matrix.statistics import ColumnStatistics
-from dask_dml._partitions.collections.conversion import column_names
-from dask_dml._partitions.values.category_names import category_name, plain_name
-from dask_dml._partitions.values.dates import as_days
-from dask_dml._partitions.values.dtypes import ANY_FORM
-from dask_dml._partitions.values.factorized import factorize
-from dask_dml._partitions.values.floats import read_floats
-from dask_dml._partitions.values.parse_text import ISO, guess_number_format
-from dask_dml._partitions.values.plain_values import plain_column
-from dask_dml._partitions.values.times import read_times
-from dask_dml._tables.encoding.encoders import (
+from dask_dml._data.collections.conversion import column_names
+from dask_dml._data.encoding.encoders import (
     WEEKDAYS,
     CategoryEncoder,
     HighCardinalityEncoder,
     NumberEncoder,
     TimeEncoder,
 )
-from dask_dml._tables.encoding.select_encoder import (
+from dask_dml._data.encoding.select_encoder import (
     EncoderChoice,
     EncoderOptions,
     choose_encoder,
     resembles_row_numbers,
 )
-from dask_dml._tables.encoding.summaries import ColumnSummary, SummaryOptions, TableSummary
-from dask_dml._tables.encoding.summarize import summarize_table
+from dask_dml._data.encoding.summaries import ColumnSummary, SummaryOptions, TableSummary
+from dask_dml._data.encoding.summarize import summarize_table
+from dask_dml._data.inputs.containers import Table
+from dask_dml._data.values.category_names import category_name, plain_name
+from dask_dml._data.values.dates import as_days
+from dask_dml._data.values.dtypes import ANY_FORM
+from dask_dml._data.values.factorized import factorize
+from dask_dml._data.values.floats import read_floats
+from dask_dml._data.values.parse_text import ISO, guess_number_format
+from dask_dml._data.values.plain_values import plain_column
+from dask_dml._data.values.times import read_times
+from dask_dml._math.matrix.statistics import ColumnStatistics
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError
 

@@ -14,18 +14,18 @@ import numpy as np
 from sklearn.base import BaseEstimator
 from sklearn.utils.validation import check_is_fitted
 
-from dask_dml._compat.stdlib import filtering_warnings
-from dask_dml._fit_wrapper import near_workers
-from dask_dml._html.rendering import render
-from dask_dml._inputs.containers import container_of
-from dask_dml._inputs.raw_input import match_dataset, read_like_training
-from dask_dml._inputs.rows import get_parties, open_rows
-from dask_dml._monitoring.dashboard import Board
-from dask_dml._monitoring.stages import track_call
-from dask_dml._numerics.matrix.operations import as_dense
-from dask_dml._partitions.values.names import default_names
-from dask_dml._partitions.values.parse_warnings import MIN_NAMED_ROWS
+from dask_dml._call.fit_wrapper import near_workers
+from dask_dml._call.monitoring.dashboard import Board
+from dask_dml._call.monitoring.stages import track_call
+from dask_dml._data.inputs.containers import container_of
+from dask_dml._data.inputs.raw_input import match_dataset, read_like_training
+from dask_dml._data.inputs.rows import get_parties, open_rows
+from dask_dml._data.values.names import default_names
+from dask_dml._data.values.parse_warnings import MIN_NAMED_ROWS
+from dask_dml._math.matrix.operations import as_dense
+from dask_dml._utils.compat.stdlib import filtering_warnings
 from dask_dml._utils.display import plain_json
+from dask_dml._utils.html.rendering import render
 from dask_dml._utils.version import __version__
 from dask_dml.errors import DataError
 from dask_dml.inspection._evaluation_pass import EvaluationSample, FittedSteps, run_test_pass
@@ -120,8 +120,8 @@ def write_report(
     ...     dml.write_report(model, f"{folder}/fit.html", X, y, title="A first try")
     """
     # Imported here because zarr is slow to import.
-    from dask_dml._storage.zarr.commit import atomic_path
-    from dask_dml._storage.zarr.overwrite import check_output_file
+    from dask_dml._data.zarr.commit import atomic_path
+    from dask_dml._data.zarr.overwrite import check_output_file
 
     check_output_file(path)
     committing = atomic_path(path)  # It notes what is there now.

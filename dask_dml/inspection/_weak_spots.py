@@ -15,7 +15,7 @@ import numpy as np
 import pandas as pd
 from scipy.special import ndtri
 
-from dask_dml._partitions.values.parse_warnings import MIN_NAMED_ROWS
+from dask_dml._data.values.parse_warnings import MIN_NAMED_ROWS
 from dask_dml._utils.typing import Array
 from dask_dml.inspection._error_checks import Check, iter_checks, name_measure, orthonormalize
 from dask_dml.inspection._group_errors import (

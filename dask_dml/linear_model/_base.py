@@ -13,24 +13,24 @@ from numpy.typing import DTypeLike
 from sklearn.base import ClassifierMixin, RegressorMixin
 from sklearn.exceptions import ConvergenceWarning
 
+from dask_dml._call.runtime.runtime import Arrange, ColumnRequest
+from dask_dml._data.blocks.block_source import Source, has_csr_blocks
+from dask_dml._data.collections.raw_columns import is_blank_feature
+from dask_dml._data.inputs.encoded_features import list_averaged_columns
+from dask_dml._data.inputs.rows import open_rows
+from dask_dml._data.memory.buffer_manager import reclaim_memory
+from dask_dml._data.values.targets import TargetKind
+from dask_dml._distributed.topologies.topology import TrainingPlan
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.solver import BIASED, CONVERGED, NO_OPTIMUM, STALLED, VANISHED
+from dask_dml._engine.solvers.linear_sums.summary import LinearDataSummary, LinearDataSummaryQuery
+from dask_dml._engine.solvers.protocol import Optimizer, OptimizerState
 from dask_dml._engine.working_set import RenumberColumns
-from dask_dml._html.formats import format_count
-from dask_dml._inputs.encoded_features import list_averaged_columns
-from dask_dml._inputs.rows import open_rows
-from dask_dml._numerics.matrix.keyed import pack_keys, spread
-from dask_dml._partitions.blocks.block_source import Source, has_csr_blocks
-from dask_dml._partitions.collections.raw_columns import is_blank_feature
-from dask_dml._partitions.memory.buffer_manager import reclaim_memory
-from dask_dml._partitions.values.targets import TargetKind
-from dask_dml._runtime.runtime import Arrange, ColumnRequest
-from dask_dml._solvers.linear_sums.summary import LinearDataSummary, LinearDataSummaryQuery
-from dask_dml._solvers.protocol import Optimizer, OptimizerState
-from dask_dml._topologies.topology import TrainingPlan
+from dask_dml._math.matrix.keyed import pack_keys, spread
 from dask_dml._utils.arrays import squeeze_outputs
 from dask_dml._utils.call_site import warn_at_call_site
+from dask_dml._utils.html.formats import format_count
 from dask_dml._utils.objects import shorten_reprs
 from dask_dml._utils.param_validation import Count, PositiveOrInf, with_parameters
 from dask_dml._utils.typing import Array

@@ -11,11 +11,11 @@ import dask.array as da
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
-from dask_dml._numerics.matrix.keyed import KeyedValues, drop_empty_columns
-from dask_dml._numerics.matrix.operations import BlockMatrix, is_csr
-from dask_dml._partitions.collections.column_sums import ColumnSum
-from dask_dml._partitions.collections.conversion import check_finite
-from dask_dml._partitions.collections.dask_arrays import has_column_chunks
+from dask_dml._data.collections.column_sums import ColumnSum
+from dask_dml._data.collections.conversion import check_finite
+from dask_dml._data.collections.dask_arrays import has_column_chunks
+from dask_dml._math.matrix.keyed import KeyedValues, drop_empty_columns
+from dask_dml._math.matrix.operations import BlockMatrix, is_csr
 from dask_dml._utils.typing import Array
 
 # A function that converts raw predictions of shape (n, K) to outputs of shape (n,) or (n, m).

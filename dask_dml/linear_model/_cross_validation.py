@@ -9,15 +9,15 @@ from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 
+from dask_dml._call.runtime.study import refuse_in_study
+from dask_dml._data.blocks.block_source import Source
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.solver import CONVERGED, MAX_ITER, SequentialSolver, SequentialState, Solver
-from dask_dml._partitions.blocks.block_source import Source
-from dask_dml._runtime.study import refuse_in_study
-from dask_dml._solvers.linear_sums.summary import LinearDataSummary
-from dask_dml._solvers.newton import Newton
-from dask_dml._solvers.protocol import OptimizerState
-from dask_dml._solvers.proximal_newton import ProximalNewton
+from dask_dml._engine.solvers.linear_sums.summary import LinearDataSummary
+from dask_dml._engine.solvers.newton import Newton
+from dask_dml._engine.solvers.protocol import OptimizerState
+from dask_dml._engine.solvers.proximal_newton import ProximalNewton
 from dask_dml._utils.objects import join_reprs
 from dask_dml._utils.typing import Array
 from dask_dml.core._run import Run

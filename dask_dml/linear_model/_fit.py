@@ -20,17 +20,17 @@ from typing import Any
 
 import numpy as np
 
+from dask_dml._data.blocks.block_source import ArraySource
 from dask_dml._engine.data_summary import EncodeTarget
 from dask_dml._engine.executor import Executor, PrecomputedSums, RoundResult
 from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.loop import RunSpec
 from dask_dml._engine.miscalculation import check_sampled_rows
-from dask_dml._numerics.matrix.operations import stack_rows
-from dask_dml._partitions.blocks.block_source import ArraySource
-from dask_dml._solvers.linear_sums.request import Request
-from dask_dml._solvers.linear_sums.summary import LinearDataSummary
-from dask_dml._solvers.newton import Newton
-from dask_dml._solvers.protocol import EvaluationSpec, Optimizer, subsample_tolerance
+from dask_dml._engine.solvers.linear_sums.request import Request
+from dask_dml._engine.solvers.linear_sums.summary import LinearDataSummary
+from dask_dml._engine.solvers.newton import Newton
+from dask_dml._engine.solvers.protocol import EvaluationSpec, Optimizer, subsample_tolerance
+from dask_dml._math.matrix.operations import stack_rows
 from dask_dml._utils.arrays import weights_or_ones
 from dask_dml._utils.batches import even_edges
 from dask_dml._utils.typing import Array

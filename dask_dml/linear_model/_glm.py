@@ -11,12 +11,12 @@ from numpy.typing import DTypeLike
 from sklearn.utils import Tags
 
 from dask_dml import metrics
+from dask_dml._call.runtime.study import get_site
 from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.solver import NO_OPTIMUM
-from dask_dml._numerics.loss import losses
-from dask_dml._runtime.study import get_site
-from dask_dml._solvers.lbfgs import LBFGS
-from dask_dml._solvers.protocol import Optimizer
+from dask_dml._engine.solvers.lbfgs import LBFGS
+from dask_dml._engine.solvers.protocol import Optimizer
+from dask_dml._math.loss import losses
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml._utils.param_validation import (
@@ -48,7 +48,7 @@ from dask_dml.linear_model._objective.penalties import ElasticNetPenalty, L2Pena
 from dask_dml.linear_model._objective.problem import Problem, WidthProblem
 
 if TYPE_CHECKING:
-    from dask_dml._partitions.collections.dask_arrays import RowValues
+    from dask_dml._data.collections.dask_arrays import RowValues
 
 # For a non-convex objective, the optimality gap has no upper bound, so L-BFGS stops based on an
 # estimate of the gap. The tolerance is multiplied by this factor as a safety margin.

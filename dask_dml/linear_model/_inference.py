@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from scipy import linalg
 from scipy.special import chdtrc, gammaln, ndtr, ndtri, stdtr, stdtrit
 
-from dask_dml._html.printed import Printed
+from dask_dml._utils.html.printed import Printed
 from dask_dml._utils.objects import group_by
 from dask_dml._utils.typing import Array
 from dask_dml.errors import IncompatibleError

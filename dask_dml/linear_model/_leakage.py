@@ -10,11 +10,11 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy.sparse import issparse
 
+from dask_dml._data.values.names import select_names
 from dask_dml._engine.query import Block, Query
-from dask_dml._numerics.matrix.categorical import CategoricalBlock
-from dask_dml._numerics.matrix.keyed import drop_empty_columns
-from dask_dml._numerics.matrix.operations import BlockMatrix, as_dense
-from dask_dml._partitions.values.names import select_names
+from dask_dml._math.matrix.categorical import CategoricalBlock
+from dask_dml._math.matrix.keyed import drop_empty_columns
+from dask_dml._math.matrix.operations import BlockMatrix, as_dense
 
 # The check inspects at most `_MAX_ROWS` rows. It is skipped as inconclusive if there are fewer than
 # `_MIN_ROWS` rows in total, or fewer than `_MIN_CLASS_ROWS` in either class.

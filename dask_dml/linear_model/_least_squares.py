@@ -11,15 +11,15 @@ import numpy as np
 import scipy.sparse
 from dask.utils import format_bytes
 
+from dask_dml._data.blocks.block_source import Source
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.query import Query, Step
 from dask_dml._engine.solver import SequentialSolver, Solver, State, check_convergence
-from dask_dml._numerics.blas import single_threaded_blas
-from dask_dml._numerics.loss.losses import SquaredLoss
-from dask_dml._partitions.blocks.block_source import Source
-from dask_dml._solvers.gap import is_unresolved
-from dask_dml._solvers.protocol import EvaluationSpec, OptimizerState
-from dask_dml._solvers.proximal_newton import ProximalNewton, ProximalNewtonState
+from dask_dml._engine.solvers.gap import is_unresolved
+from dask_dml._engine.solvers.protocol import EvaluationSpec, OptimizerState
+from dask_dml._engine.solvers.proximal_newton import ProximalNewton, ProximalNewtonState
+from dask_dml._math.blas import single_threaded_blas
+from dask_dml._math.loss.losses import SquaredLoss
 from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml._utils.param_validation import (
     Fraction,

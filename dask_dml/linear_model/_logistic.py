@@ -11,11 +11,11 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from dask_dml import metrics
+from dask_dml._call.runtime.supervision import supervised
 from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.solver import NO_OPTIMUM, Solver
-from dask_dml._numerics.loss.losses import LogisticLoss, MultinomialLoss, make_log_loss
-from dask_dml._runtime.supervision import supervised
-from dask_dml._solvers.protocol import OptimizerState
+from dask_dml._engine.solvers.protocol import OptimizerState
+from dask_dml._math.loss.losses import LogisticLoss, MultinomialLoss, make_log_loss
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml._utils.param_validation import (

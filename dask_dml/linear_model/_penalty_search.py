@@ -17,21 +17,21 @@ import numpy as np
 from numpy.typing import NDArray
 from sklearn.base import clone
 
-from dask_dml._engine.data_summary import (
-    DataSummary,
-    EncodeTarget,
-)
-from dask_dml._engine.solver import CONVERGED
-from dask_dml._inputs.containers import container_of
-from dask_dml._inputs.rows import open_rows
-from dask_dml._partitions.collections.dask_arrays import RowArray, with_known_chunks
-from dask_dml._partitions.collections.indexing import (
+from dask_dml._data.collections.dask_arrays import RowArray, with_known_chunks
+from dask_dml._data.collections.indexing import (
     choose_row_chunks,
     count_samples,
     take,
     take_chunked,
 )
-from dask_dml._partitions.collections.selection import RowSet, Selection, Split, identify_split
+from dask_dml._data.collections.selection import RowSet, Selection, Split, identify_split
+from dask_dml._data.inputs.containers import container_of
+from dask_dml._data.inputs.rows import open_rows
+from dask_dml._engine.data_summary import (
+    DataSummary,
+    EncodeTarget,
+)
+from dask_dml._engine.solver import CONVERGED
 from dask_dml._utils.batches import split_by_lengths
 from dask_dml._utils.typing import Array
 from dask_dml.core._run import Run

@@ -14,9 +14,9 @@ import numpy as np
 from numpy.typing import DTypeLike
 from sklearn.utils.validation import check_is_fitted
 
-from dask_dml._partitions.collections.dask_frames import as_predictions
-from dask_dml._partitions.values.targets import TargetKind
-from dask_dml._runtime.supervision import supervised
+from dask_dml._call.runtime.supervision import supervised
+from dask_dml._data.collections.dask_frames import as_predictions
+from dask_dml._data.values.targets import TargetKind
 from dask_dml._utils.arrays import squeeze_outputs
 from dask_dml._utils.objects import shorten_reprs
 from dask_dml.core._estimator import Estimator
@@ -31,7 +31,7 @@ from dask_dml.linear_model._block_predictions import (
 from dask_dml.linear_model._inference import Summary, compute_inference_summary
 
 if TYPE_CHECKING:
-    from dask_dml._partitions.collections.dask_arrays import RowArray, RowValues
+    from dask_dml._data.collections.dask_arrays import RowArray, RowValues
 
 
 class FittedLinearModel(Estimator):

@@ -17,8 +17,10 @@ from sklearn.base import is_classifier
 from sklearn.exceptions import ConvergenceWarning
 from sklearn.utils.metaestimators import available_if
 
-from dask_dml import _kernels
-from dask_dml._compat.sklearn import Interval, check_partial_fit_first_call, validate_params_like
+from dask_dml._data.blocks.block_source import Source, has_csr_blocks
+from dask_dml._data.blocks.shuffle.plan import ShufflePlan
+from dask_dml._data.inputs.rows import open_rows
+from dask_dml._distributed.topologies.topology import TrainingPlan
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.sgd.local_sgd import DescentProgress, LocalSGD
@@ -26,12 +28,14 @@ from dask_dml._engine.sgd.schedule import BlockSchedule
 from dask_dml._engine.sgd.shortfall import ObjectiveCheck, measure_change, measure_outcome
 from dask_dml._engine.solver import MAX_ITER, NotFiniteError
 from dask_dml._faults.fault_events import TOO_FAR, FaultEvent
-from dask_dml._inputs.rows import open_rows
-from dask_dml._numerics.matrix.keyed import KeyedValues, Keys, spread
-from dask_dml._partitions.blocks.block_source import Source, has_csr_blocks
-from dask_dml._partitions.blocks.shuffle.plan import ShufflePlan
-from dask_dml._topologies.topology import TrainingPlan
+from dask_dml._math import kernels
+from dask_dml._math.matrix.keyed import KeyedValues, Keys, spread
 from dask_dml._utils.call_site import warn_at_call_site
+from dask_dml._utils.compat.sklearn import (
+    Interval,
+    check_partial_fit_first_call,
+    validate_params_like,
+)
 from dask_dml._utils.param_validation import no_effect, with_parameters
 from dask_dml._utils.typing import Array
 from dask_dml.core._divergence import has_diverged
@@ -547,11 +551,9 @@ class _StochasticDescent(LinearEstimator):
         is_parallel = np.count_nonzero(summary.row_chunks) > 1
         if is_parallel and summary.columns is not None:
             # An L1 penalty needs a longer way, and the log loss can bear the larger steps.
-            needs_full_raise = l1_ratio > 0.0 and loss_code == _kernels.SGD_LOG
+            needs_full_raise = l1_ratio > 0.0 and loss_code == kernels.SGD_LOG
             if not needs_full_raise:
-                safe_eta *= (
-                    _SPARSE_HINGE_RAISE if loss_code == _kernels.SGD_HINGE else _SPARSE_RAISE
-                )
+                safe_eta *= _SPARSE_HINGE_RAISE if loss_code == kernels.SGD_HINGE else _SPARSE_RAISE
             max_intercept_eta = schedule.batch_size / (hessian * _INTERCEPT_ROWS)
         return StepRule(
             loss=loss_code,

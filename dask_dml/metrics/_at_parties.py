@@ -13,12 +13,12 @@ from numpy.typing import NDArray
 from sklearn.base import BaseEstimator
 from sklearn.exceptions import UndefinedMetricWarning
 
+from dask_dml._call.runtime.party_sums import KEPT, PartySums, open_party_sums
+from dask_dml._data.collections.conversion import refuse_missing
+from dask_dml._data.inputs.raw_input import match_dataset
+from dask_dml._data.inputs.rows import Rows
 from dask_dml._engine.query import Block
-from dask_dml._inputs.raw_input import match_dataset
-from dask_dml._inputs.rows import Rows
-from dask_dml._numerics.matrix.statistics import Moments
-from dask_dml._partitions.collections.conversion import refuse_missing
-from dask_dml._runtime.party_sums import KEPT, PartySums, open_party_sums
+from dask_dml._math.matrix.statistics import Moments
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml.errors import DataError
 from dask_dml.metrics._blockwise import as_model_input, get_expected_names

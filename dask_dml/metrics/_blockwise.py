@@ -10,11 +10,11 @@ import pandas as pd
 from numpy.typing import NDArray
 from sklearn.base import BaseEstimator, is_classifier, is_regressor
 
-from dask_dml._inputs.interop import as_foreign_input, takes_lazy_data
-from dask_dml._inputs.raw_input import match_dataset
-from dask_dml._inputs.rows import Rows, open_rows
-from dask_dml._numerics.matrix.categorical import CategoricalBlock
-from dask_dml._tables.encoding.encoders import NamedBlock
+from dask_dml._data.encoding.encoders import NamedBlock
+from dask_dml._data.inputs.interop import as_foreign_input, takes_lazy_data
+from dask_dml._data.inputs.raw_input import match_dataset
+from dask_dml._data.inputs.rows import Rows, open_rows
+from dask_dml._math.matrix.categorical import CategoricalBlock
 from dask_dml._utils.pipelines import is_wrapper, iter_steps, list_first_steps
 from dask_dml.metrics._nested_models import check_whole_frame, copy_for_blocks, is_vectorizer
 

@@ -9,15 +9,15 @@ import numpy as np
 from numpy.typing import NDArray
 from sklearn.base import BaseEstimator, is_classifier, is_clusterer
 
-from dask_dml._inputs.coordinates import check_coordinates
-from dask_dml._inputs.raw_input import match_dataset
-from dask_dml._inputs.rows import Rows, open_rows, open_with_target
-from dask_dml._monitoring.stages import with_progress
-from dask_dml._partitions.collections.conversion import compute_known_columns
-from dask_dml._partitions.collections.coordinates import check_same_rows
-from dask_dml._runtime.runtime import default_runtime, get_runtime
-from dask_dml._runtime.supervision import open_scope
-from dask_dml._tables.readers.read_frame import are_table_files, open_for_model
+from dask_dml._call.monitoring.stages import with_progress
+from dask_dml._call.runtime.runtime import default_runtime, get_runtime
+from dask_dml._call.runtime.supervision import open_scope
+from dask_dml._data.collections.conversion import compute_known_columns
+from dask_dml._data.collections.coordinates import check_same_rows
+from dask_dml._data.inputs.coordinates import check_coordinates
+from dask_dml._data.inputs.raw_input import match_dataset
+from dask_dml._data.inputs.rows import Rows, open_rows, open_with_target
+from dask_dml._data.readers.read_frame import are_table_files, open_for_model
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.pipelines import iter_steps, list_first_steps
 from dask_dml.errors import DataError, DataWarning, IncompatibleError

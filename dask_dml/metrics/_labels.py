@@ -9,8 +9,8 @@ import numpy as np
 import pandas as pd
 from numpy.typing import NDArray
 
-from dask_dml._partitions.blocks.parties.access import are_amounts
-from dask_dml._partitions.values.category_names import category_name
+from dask_dml._data.blocks.parties.access import are_amounts
+from dask_dml._data.values.category_names import category_name
 from dask_dml._utils.objects import shorten_reprs
 from dask_dml.errors import DataError
 

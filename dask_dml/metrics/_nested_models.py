@@ -11,9 +11,9 @@ from sklearn.frozen import FrozenEstimator
 from sklearn.model_selection import FixedThresholdClassifier, TunedThresholdClassifierCV
 from sklearn.utils.validation import check_is_fitted
 
-from dask_dml._inputs.containers import container_of
-from dask_dml._inputs.raw_input import get_raw_columns, read_like_training
-from dask_dml._runtime.runtime import Runtime
+from dask_dml._call.runtime.runtime import Runtime
+from dask_dml._data.inputs.containers import container_of
+from dask_dml._data.inputs.raw_input import get_raw_columns, read_like_training
 from dask_dml._utils.lazy_import import get_imported_class
 from dask_dml._utils.pipelines import (
     flatten_pipeline,

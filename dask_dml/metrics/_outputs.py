@@ -12,8 +12,8 @@ from sklearn.base import BaseEstimator, is_classifier
 from sklearn.model_selection import TunedThresholdClassifierCV
 from sklearn.utils.validation import check_is_fitted
 
-from dask_dml._compat.sklearn import get_tuned_pos_label
-from dask_dml._compat.stdlib import filtering_warnings
+from dask_dml._utils.compat.sklearn import get_tuned_pos_label
+from dask_dml._utils.compat.stdlib import filtering_warnings
 from dask_dml._utils.pipelines import is_wrapper
 from dask_dml._utils.typing import Array
 from dask_dml.metrics._labels import Label, check_pos_label, get_positive_index, infer_pos_label

@@ -23,25 +23,24 @@ from dask.task_spec import TaskRef
 from dask.utils import funcname
 from numpy.typing import NDArray
 
-from dask_dml._compat.stdlib import filtering_warnings, redirect_warnings
-from dask_dml._engine.data_summary import aligned_weight
-from dask_dml._engine.sums import add_all
-from dask_dml._faults.interrupts import spare_workers
-from dask_dml._partitions.collections.compute import (
+from dask_dml._data.collections.compute import (
     TaskGraph,
     compute_tasks,
     reduce_in_tree,
     to_parts,
 )
-from dask_dml._partitions.collections.conversion import (
+from dask_dml._data.collections.conversion import (
     lazy_arrays,
     refuse_missing,
     unwrap_array,
 )
-from dask_dml._partitions.collections.coordinates import check_same_coordinates, check_same_rows
-from dask_dml._partitions.collections.dask_arrays import is_federated, known_lengths
-from dask_dml._partitions.collections.row_order import check_row_order
-from dask_dml._partitions.values.plain_values import plain_values
+from dask_dml._data.collections.coordinates import check_same_coordinates, check_same_rows
+from dask_dml._data.collections.dask_arrays import is_federated, known_lengths
+from dask_dml._data.collections.row_order import check_row_order
+from dask_dml._data.values.plain_values import plain_values
+from dask_dml._engine.data_summary import aligned_weight
+from dask_dml._engine.sums import add_all
+from dask_dml._faults.interrupts import spare_workers
 from dask_dml._utils.batches import (
     batch_slices,
     chunk_edges,
@@ -50,6 +49,7 @@ from dask_dml._utils.batches import (
     iter_batches,
     split_by_lengths,
 )
+from dask_dml._utils.compat.stdlib import filtering_warnings, redirect_warnings
 from dask_dml.errors import DataError
 
 T = TypeVar("T")

@@ -13,9 +13,9 @@ from sklearn.base import BaseEstimator
 from sklearn.calibration import calibration_curve
 from sklearn.metrics import confusion_matrix, roc_auc_score, roc_curve
 
-from dask_dml._compat.stdlib import ordering_catchers
-from dask_dml._html.formats import format_count, format_percent, shorten_names
-from dask_dml._partitions.collections.conversion import compute_known_columns
+from dask_dml._data.collections.conversion import compute_known_columns
+from dask_dml._utils.compat.stdlib import ordering_catchers
+from dask_dml._utils.html.formats import format_count, format_percent, shorten_names
 from dask_dml._utils.pipelines import iter_steps
 from dask_dml.metrics._labels import Label, get_positive_index, infer_pos_label, name_class
 

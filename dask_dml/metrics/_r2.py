@@ -8,7 +8,7 @@ from typing import Self
 import numpy as np
 
 from dask_dml._engine.sums import SumRecord
-from dask_dml._numerics.matrix.statistics import Moments
+from dask_dml._math.matrix.statistics import Moments
 from dask_dml._utils.typing import Array
 
 

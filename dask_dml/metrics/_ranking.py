@@ -22,10 +22,10 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from dask_dml._data.collections.compute import reduce_in_tree
 from dask_dml._engine.sums import Collected, add_all
-from dask_dml._numerics.matrix.grid_counts import GRID_BITS, round_to_grid
-from dask_dml._numerics.matrix.statistics import Moments
-from dask_dml._partitions.collections.compute import reduce_in_tree
+from dask_dml._math.matrix.grid_counts import GRID_BITS, round_to_grid
+from dask_dml._math.matrix.statistics import Moments
 from dask_dml._utils.arrays import mark_run_starts
 from dask_dml._utils.batches import batch_slices
 from dask_dml._utils.typing import Array

@@ -20,8 +20,8 @@ from numpy.typing import ArrayLike, NDArray
 from sklearn.utils import check_consistent_length, column_or_1d
 
 from dask_dml._engine.sums import Collected, add_all
-from dask_dml._numerics.loss.losses import GeneralTweedieLoss
-from dask_dml._numerics.matrix.statistics import Moments
+from dask_dml._math.loss.losses import GeneralTweedieLoss
+from dask_dml._math.matrix.statistics import Moments
 from dask_dml._utils.typing import Array
 from dask_dml.metrics._labels import is_known_class, refuse_amounts, unknown_classes_error
 from dask_dml.metrics._plan import (
@@ -44,7 +44,7 @@ from dask_dml.metrics._ranking import (
 )
 
 if TYPE_CHECKING:
-    from dask_dml._partitions.collections.dask_arrays import RowValues
+    from dask_dml._data.collections.dask_arrays import RowValues
 
 
 @dataclass(frozen=True, eq=False)

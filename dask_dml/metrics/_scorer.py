@@ -16,7 +16,17 @@ from numpy.typing import NDArray
 from sklearn.base import BaseEstimator, is_classifier
 from sklearn.utils.metadata_routing import get_routing_for_object
 
-from dask_dml._compat.sklearn import (
+from dask_dml._data.blocks.parties.results import PartyArray, refuse_party_results
+from dask_dml._data.collections.conversion import (
+    compute_columns,
+    compute_known_columns,
+    refuse_missing,
+)
+from dask_dml._data.collections.coordinates import check_same_rows
+from dask_dml._data.inputs.interop import to_memory
+from dask_dml._data.inputs.rows import get_parties, open_rows
+from dask_dml._utils.call_site import relay_warning
+from dask_dml._utils.compat.sklearn import (
     ScorerWrapper,
     get_metric,
     get_metric_options,
@@ -27,17 +37,7 @@ from dask_dml._compat.sklearn import (
     with_metric,
     with_scorers,
 )
-from dask_dml._compat.stdlib import ordering_catchers
-from dask_dml._inputs.interop import to_memory
-from dask_dml._inputs.rows import get_parties, open_rows
-from dask_dml._partitions.blocks.parties.results import PartyArray, refuse_party_results
-from dask_dml._partitions.collections.conversion import (
-    compute_columns,
-    compute_known_columns,
-    refuse_missing,
-)
-from dask_dml._partitions.collections.coordinates import check_same_rows
-from dask_dml._utils.call_site import relay_warning
+from dask_dml._utils.compat.stdlib import ordering_catchers
 from dask_dml._utils.dask_ml_names import accepts_dask_ml_arguments
 from dask_dml._utils.objects import without_keys
 from dask_dml.errors import IncompatibleError

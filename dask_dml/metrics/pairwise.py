@@ -17,28 +17,28 @@ from numpy.typing import NDArray
 from sklearn.metrics import pairwise
 from sklearn.utils import check_random_state
 
-from dask_dml._compat.stdlib import ordering_catchers
-from dask_dml._inputs.containers import container_of
-from dask_dml._inputs.rows import open_rows
-from dask_dml._numerics.blas import fork_safe_openmp
-from dask_dml._numerics.matrix.sampling import draw_sample
-from dask_dml._partitions.collections.compute import compute_tasks
-from dask_dml._partitions.collections.conversion import lazy_arrays
-from dask_dml._partitions.collections.coordinates import check_same_coordinates, check_same_rows
-from dask_dml._partitions.collections.dask_arrays import (
+from dask_dml._data.collections.compute import compute_tasks
+from dask_dml._data.collections.conversion import lazy_arrays
+from dask_dml._data.collections.coordinates import check_same_coordinates, check_same_rows
+from dask_dml._data.collections.dask_arrays import (
     align_row_chunks,
     map_row_blocks,
     refuse_extra_dimensions,
     with_known_chunks,
 )
+from dask_dml._data.inputs.containers import container_of
+from dask_dml._data.inputs.rows import open_rows
+from dask_dml._math.blas import fork_safe_openmp
+from dask_dml._math.matrix.sampling import draw_sample
 from dask_dml._utils.batches import chunk_edges
+from dask_dml._utils.compat.stdlib import ordering_catchers
 from dask_dml._utils.dask_ml_names import accepts_dask_ml_arguments
 from dask_dml._utils.objects import without_keys
 from dask_dml.errors import IncompatibleError
 from dask_dml.metrics._docstrings import with_example
 
 if TYPE_CHECKING:
-    from dask_dml._numerics.matrix.operations import BlockMatrix
+    from dask_dml._math.matrix.operations import BlockMatrix
 
 __all__ = [
     "cosine_similarity",

@@ -19,7 +19,13 @@ from sklearn.base import BaseEstimator, clone
 from sklearn.pipeline import Pipeline
 from sklearn.utils import check_random_state
 
-from dask_dml._compat.sklearn import (
+from dask_dml._call.runtime.fit_identity import identify_fit
+from dask_dml._data.collections.indexing import count_samples, take
+from dask_dml._data.collections.selection import RowSet, Selection, Split, identify_split
+from dask_dml._data.inputs.interop import takes_lazy_data
+from dask_dml._data.inputs.rows import open_rows
+from dask_dml._engine.identity import FitIdentity
+from dask_dml._utils.compat.sklearn import (
     fit_and_score,
     get_scorers,
     has_callbacks,
@@ -27,12 +33,6 @@ from dask_dml._compat.sklearn import (
     score_fitted,
     with_errors_raised,
 )
-from dask_dml._engine.identity import FitIdentity
-from dask_dml._inputs.interop import takes_lazy_data
-from dask_dml._inputs.rows import open_rows
-from dask_dml._partitions.collections.indexing import count_samples, take
-from dask_dml._partitions.collections.selection import RowSet, Selection, Split, identify_split
-from dask_dml._runtime.fit_identity import identify_fit
 from dask_dml.linear_model._penalty_search import get_penalty_parameters
 from dask_dml.metrics._scorer import adapt_to_lazy_data, is_standard_scorer
 

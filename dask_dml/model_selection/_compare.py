@@ -13,23 +13,23 @@ from sklearn.base import BaseEstimator, clone, is_classifier, is_regressor
 from sklearn.exceptions import FitFailedWarning
 from sklearn.model_selection import GroupKFold, StratifiedGroupKFold, check_cv
 
-from dask_dml._distributed.cached_data import cache_data
-from dask_dml._fit_wrapper import near_workers
-from dask_dml._inputs.interop import takes_lazy_data, to_memory
-from dask_dml._inputs.rows import open_rows, open_with_target
-from dask_dml._monitoring.stages import report_stage, track_fits
-from dask_dml._partitions.collections.conversion import compute_known_columns
-from dask_dml._partitions.collections.indexing import (
+from dask_dml._call.fit_wrapper import near_workers
+from dask_dml._call.monitoring.stages import report_stage, track_fits
+from dask_dml._data.collections.conversion import compute_known_columns
+from dask_dml._data.collections.indexing import (
     count_samples,
     measure_row_chunks,
     take,
 )
-from dask_dml._partitions.collections.selection import (
+from dask_dml._data.collections.selection import (
     Cells,
     ChunkedColumn,
     Split,
 )
-from dask_dml._storage.parties.federated_dataset import PartyColumn
+from dask_dml._data.inputs.interop import takes_lazy_data, to_memory
+from dask_dml._data.inputs.rows import open_rows, open_with_target
+from dask_dml._data.parties.federated_dataset import PartyColumn
+from dask_dml._distributed.cached_data import cache_data
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml.errors import DataError, DataWarning, IncompatibleError
 from dask_dml.metrics._evaluate import evaluate_outputs, flatten_labels

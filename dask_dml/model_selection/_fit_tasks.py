@@ -18,15 +18,15 @@ from distributed import Client, Future, KilledWorker, as_completed
 from sklearn import config_context, get_config
 from sklearn.utils.parallel import Parallel, delayed
 
-from dask_dml._compat.distributed import allow_sending
-from dask_dml._compat.joblib import active_backend
-from dask_dml._compat.stdlib import redirect_warnings
+from dask_dml._data.collections.compute import key_about
+from dask_dml._data.collections.dask_frames import unchanged
 from dask_dml._engine.job_context import current_driver
 from dask_dml._faults.scope import using_cluster
 from dask_dml._faults.task_keys import SEARCH_FIT
-from dask_dml._partitions.collections.compute import key_about
-from dask_dml._partitions.collections.dask_frames import unchanged
 from dask_dml._utils.call_site import relay_warning
+from dask_dml._utils.compat.distributed import allow_sending
+from dask_dml._utils.compat.joblib import active_backend
+from dask_dml._utils.compat.stdlib import redirect_warnings
 from dask_dml._utils.packing import pack_call
 from dask_dml.errors import ClusterError
 from dask_dml.model_selection._candidate_fits import (

@@ -23,13 +23,13 @@ from typing import Any
 
 from joblib import ParallelBackendBase, parallel_config, register_parallel_backend
 
-from dask_dml._compat.joblib import active_backend
-from dask_dml._compat.sklearn import is_fit_and_score, with_errors_raised
+from dask_dml._call.monitoring.leaderboard import Leaderboard
+from dask_dml._call.monitoring.stages import call_as_candidate, report_stage
+from dask_dml._call.runtime.study import get_site
 from dask_dml._engine.job_context import current_driver
 from dask_dml._faults.client import cluster_client, is_in_task
-from dask_dml._monitoring.leaderboard import Leaderboard
-from dask_dml._monitoring.stages import call_as_candidate, report_stage
-from dask_dml._runtime.study import get_site
+from dask_dml._utils.compat.joblib import active_backend
+from dask_dml._utils.compat.sklearn import is_fit_and_score, with_errors_raised
 from dask_dml._utils.objects import without_none
 from dask_dml.model_selection._candidate_fits import CandidateFit, get_split_key
 from dask_dml.model_selection._fit_tasks import run_as_tasks, run_with_joblib

@@ -14,11 +14,11 @@ from sklearn.base import BaseEstimator, is_classifier
 from sklearn.model_selection import KFold, StratifiedKFold, check_cv
 from sklearn.utils import get_tags
 
-from dask_dml._inputs.containers import container_of
-from dask_dml._partitions.collections.conversion import open_single_target, refuse_missing
-from dask_dml._partitions.collections.indexing import measure_row_chunks, open_column
-from dask_dml._partitions.collections.selection import Cells, Split
-from dask_dml._partitions.values.plain_values import plain_values
+from dask_dml._data.collections.conversion import open_single_target, refuse_missing
+from dask_dml._data.collections.indexing import measure_row_chunks, open_column
+from dask_dml._data.collections.selection import Cells, Split
+from dask_dml._data.inputs.containers import container_of
+from dask_dml._data.values.plain_values import plain_values
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml.errors import DataError
 from dask_dml.linear_model._objective.folds import (

@@ -11,9 +11,9 @@ import pandas as pd
 from numpy.typing import NDArray
 from sklearn.utils import check_random_state
 
-from dask_dml._compat.sklearn import apportion, resolve_split_sizes
-from dask_dml._partitions.collections.indexing import open_column
-from dask_dml._partitions.collections.selection import Cells, ChunkedColumn, Selection
+from dask_dml._data.collections.indexing import open_column
+from dask_dml._data.collections.selection import Cells, ChunkedColumn, Selection
+from dask_dml._utils.compat.sklearn import apportion, resolve_split_sizes
 from dask_dml.core._estimator import draw_seed
 from dask_dml.errors import DataError
 from dask_dml.model_selection._thresholds import (

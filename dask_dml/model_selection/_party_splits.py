@@ -13,15 +13,15 @@ from sklearn.base import BaseEstimator, is_classifier
 from sklearn.model_selection import PredefinedSplit, StratifiedKFold, check_cv
 from sklearn.utils import check_random_state
 
-from dask_dml._inputs.containers import container_of
-from dask_dml._inputs.rows import open_rows
-from dask_dml._partitions.blocks.parties.access import amounts_error, are_amounts
-from dask_dml._partitions.collections.chunking import split_evenly
-from dask_dml._partitions.collections.dask_arrays import cull_array
-from dask_dml._partitions.collections.selection import Split
-from dask_dml._runtime.runtime import default_runtime
-from dask_dml._runtime.study import refuse_in_study
-from dask_dml._storage.parties.federated_dataset import JoinedDataset, JoinedRows
+from dask_dml._call.runtime.runtime import default_runtime
+from dask_dml._call.runtime.study import refuse_in_study
+from dask_dml._data.blocks.parties.access import amounts_error, are_amounts
+from dask_dml._data.collections.chunking import split_evenly
+from dask_dml._data.collections.dask_arrays import cull_array
+from dask_dml._data.collections.selection import Split
+from dask_dml._data.inputs.containers import container_of
+from dask_dml._data.inputs.rows import open_rows
+from dask_dml._data.parties.federated_dataset import JoinedDataset, JoinedRows
 from dask_dml._utils.hashing import hash_value
 from dask_dml.core._estimator import draw_seed
 from dask_dml.errors import DataError, IncompatibleError

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from dask_dml._data.inputs.fingerprint import hash_data
 from dask_dml._engine.checkpoint import RecordStore
 from dask_dml._engine.identity import FitIdentity
-from dask_dml._inputs.fingerprint import hash_data
 from dask_dml._utils.hashing import hash_value
 from dask_dml._utils.serialization import from_bytes, to_bytes
 from dask_dml._utils.version import __version__

@@ -25,35 +25,35 @@ from sklearn.pipeline import Pipeline
 from sklearn.utils import check_random_state
 from sklearn.utils.metaestimators import available_if
 
-from dask_dml._compat.sklearn import (
+from dask_dml._call.fit_wrapper import FitsNearWorkers, near_workers
+from dask_dml._call.monitoring.leaderboard import Leaderboard
+from dask_dml._call.monitoring.stages import report_stage, report_step, track_fits
+from dask_dml._call.runtime.study import require_seed
+from dask_dml._call.runtime.supervision import supervised
+from dask_dml._data.collections.compute import compute
+from dask_dml._data.collections.conversion import compute_columns, unwrap_if_array
+from dask_dml._data.collections.coordinates import read_coordinates
+from dask_dml._data.collections.indexing import count_samples, take
+from dask_dml._data.collections.selection import RowSet, Selection
+from dask_dml._data.inputs.containers import container_of
+from dask_dml._data.inputs.coordinates import check_coordinates, remember_coordinates
+from dask_dml._data.inputs.interop import arguments_to_memory, route_weights, takes_lazy_data
+from dask_dml._data.inputs.rows import get_parties, open_rows
+from dask_dml._data.parties.federated_dataset import PartyColumn
+from dask_dml._data.values.masks import widen_and_fill
+from dask_dml._distributed.cached_data import cache_data
+from dask_dml._engine.checkpoint import Checkpoint
+from dask_dml._engine.job_context import current_driver
+from dask_dml._math.matrix.operations import stack_rows
+from dask_dml._utils.arrays import locate_largest
+from dask_dml._utils.batches import chunk_edges
+from dask_dml._utils.call_site import warn_at_call_site
+from dask_dml._utils.compat.sklearn import (
     get_metric,
     get_search_base,
     get_sign,
     with_scorers,
 )
-from dask_dml._distributed.cached_data import cache_data
-from dask_dml._engine.checkpoint import Checkpoint
-from dask_dml._engine.job_context import current_driver
-from dask_dml._fit_wrapper import FitsNearWorkers, near_workers
-from dask_dml._inputs.containers import container_of
-from dask_dml._inputs.coordinates import check_coordinates, remember_coordinates
-from dask_dml._inputs.interop import arguments_to_memory, route_weights, takes_lazy_data
-from dask_dml._inputs.rows import get_parties, open_rows
-from dask_dml._monitoring.leaderboard import Leaderboard
-from dask_dml._monitoring.stages import report_stage, report_step, track_fits
-from dask_dml._numerics.matrix.operations import stack_rows
-from dask_dml._partitions.collections.compute import compute
-from dask_dml._partitions.collections.conversion import compute_columns, unwrap_if_array
-from dask_dml._partitions.collections.coordinates import read_coordinates
-from dask_dml._partitions.collections.indexing import count_samples, take
-from dask_dml._partitions.collections.selection import RowSet, Selection
-from dask_dml._partitions.values.masks import widen_and_fill
-from dask_dml._runtime.study import require_seed
-from dask_dml._runtime.supervision import supervised
-from dask_dml._storage.parties.federated_dataset import PartyColumn
-from dask_dml._utils.arrays import locate_largest
-from dask_dml._utils.batches import chunk_edges
-from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml._utils.objects import shorten_reprs, without_keys
 from dask_dml._utils.param_validation import (

@@ -20,25 +20,25 @@ from sklearn.pipeline import Pipeline
 from sklearn.utils import get_tags
 
 from dask_dml import compose, decomposition, impute, preprocessing
-from dask_dml._compat.sklearn import (
-    is_passthrough_scorer,
-)
-from dask_dml._distributed.cached_data import cache_data
-from dask_dml._inputs.containers import container_of
-from dask_dml._inputs.interop import takes_lazy_data
-from dask_dml._inputs.rows import get_parties, open_rows
-from dask_dml._numerics.matrix.operations import stack_rows
-from dask_dml._partitions.collections.conversion import lazy_arrays
-from dask_dml._partitions.collections.dask_arrays import with_known_chunks
-from dask_dml._partitions.collections.indexing import (
+from dask_dml._call.runtime.restart import call_with_restarts
+from dask_dml._data.collections.conversion import lazy_arrays
+from dask_dml._data.collections.dask_arrays import with_known_chunks
+from dask_dml._data.collections.indexing import (
     DatasetRows,
     combine_views,
     count_samples,
     measure_row_chunks,
     take,
 )
-from dask_dml._partitions.collections.selection import RowSet, Split
-from dask_dml._runtime.restart import call_with_restarts
+from dask_dml._data.collections.selection import RowSet, Split
+from dask_dml._data.inputs.containers import container_of
+from dask_dml._data.inputs.interop import takes_lazy_data
+from dask_dml._data.inputs.rows import get_parties, open_rows
+from dask_dml._distributed.cached_data import cache_data
+from dask_dml._math.matrix.operations import stack_rows
+from dask_dml._utils.compat.sklearn import (
+    is_passthrough_scorer,
+)
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DaskDMLError
 from dask_dml.feature_extraction import text

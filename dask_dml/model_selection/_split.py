@@ -26,18 +26,14 @@ import sklearn.model_selection
 from numpy.typing import NDArray
 from sklearn.utils import check_consistent_length, check_random_state
 
-from dask_dml._compat.sklearn import resolve_split_sizes
-from dask_dml._compat.stdlib import ordering_catchers
-from dask_dml._faults.scope import Scope
-from dask_dml._inputs.containers import container_of, open_container
-from dask_dml._inputs.rows import get_column, get_parties
-from dask_dml._partitions.collections.conversion import (
+from dask_dml._call.runtime.study import require_seed
+from dask_dml._data.collections.conversion import (
     compute_columns,
     unwrap_array,
 )
-from dask_dml._partitions.collections.coordinates import check_same_rows, read_coordinates
-from dask_dml._partitions.collections.dask_frames import count_rows, freeze_frames
-from dask_dml._partitions.collections.indexing import (
+from dask_dml._data.collections.coordinates import check_same_rows, read_coordinates
+from dask_dml._data.collections.dask_frames import count_rows, freeze_frames
+from dask_dml._data.collections.indexing import (
     are_from_several_sources,
     are_partitioned_alike,
     count_samples,
@@ -49,11 +45,15 @@ from dask_dml._partitions.collections.indexing import (
     prepare_for_indexing,
     take,
 )
-from dask_dml._partitions.collections.row_order import check_row_order
-from dask_dml._partitions.collections.selection import RowSet, order_by_code
-from dask_dml._partitions.values.sort_keys import SortKey
-from dask_dml._runtime.study import require_seed
-from dask_dml._storage.parties.federated_dataset import PartyColumn
+from dask_dml._data.collections.row_order import check_row_order
+from dask_dml._data.collections.selection import RowSet, order_by_code
+from dask_dml._data.inputs.containers import container_of, open_container
+from dask_dml._data.inputs.rows import get_column, get_parties
+from dask_dml._data.parties.federated_dataset import PartyColumn
+from dask_dml._data.values.sort_keys import SortKey
+from dask_dml._faults.scope import Scope
+from dask_dml._utils.compat.sklearn import resolve_split_sizes
+from dask_dml._utils.compat.stdlib import ordering_catchers
 from dask_dml._utils.dask_ml_names import accepts_dask_ml_arguments
 from dask_dml._utils.objects import get_library, without_none
 from dask_dml.core._estimator import draw_seed
@@ -348,7 +348,7 @@ def _split_frames(
 
     ``key`` is the column of labels, groups or times, if the ``rule`` needs one.
     """
-    from dask_dml._compat.dask import count_partitions, have_same_rows, per_partition
+    from dask_dml._utils.compat.dask import count_partitions, have_same_rows, per_partition
 
     frames_and_key = _with_key(frames, key)
     is_aligned = have_same_rows(frames_and_key)
@@ -395,7 +395,7 @@ def _skip_empty_partitions(parts: Sequence[Any], n_empty: Sequence[int]) -> list
     ``parts`` alternates between the training and the test set, and ``n_empty`` has the number of
     leading partitions without rows in each of the two.
     """
-    from dask_dml._compat.dask import guard_assignments, skip_partitions
+    from dask_dml._utils.compat.dask import guard_assignments, skip_partitions
 
     results = list(parts)
     for side, n_skipped in enumerate(n_empty):

@@ -11,12 +11,12 @@ import numpy as np
 import pandas as pd
 from numpy.typing import ArrayLike, NDArray
 
+from dask_dml._data.collections.compute import add_in_tree, compute_tasks
+from dask_dml._data.collections.selection import ChunkedColumn, Counts
+from dask_dml._data.values.category_names import category_name
+from dask_dml._data.values.factorized import factorize
+from dask_dml._data.values.sort_keys import SortKey, TextOrder, infer_sort_key
 from dask_dml._engine.sums import add_all
-from dask_dml._partitions.collections.compute import add_in_tree, compute_tasks
-from dask_dml._partitions.collections.selection import ChunkedColumn, Counts
-from dask_dml._partitions.values.category_names import category_name
-from dask_dml._partitions.values.factorized import factorize
-from dask_dml._partitions.values.sort_keys import SortKey, TextOrder, infer_sort_key
 from dask_dml.errors import DataError
 
 # In each pass, all chunks together report this many quantiles, within these limits for each chunk.

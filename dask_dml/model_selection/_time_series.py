@@ -13,10 +13,10 @@ import pandas as pd
 import sklearn.model_selection
 from numpy.typing import NDArray
 
-from dask_dml._inputs.rows import get_column, open_rows
-from dask_dml._partitions.collections.indexing import measure_row_chunks, open_column
-from dask_dml._partitions.collections.selection import Cells, Selection, Split
-from dask_dml._partitions.values.sort_keys import SortKey
+from dask_dml._data.collections.indexing import measure_row_chunks, open_column
+from dask_dml._data.collections.selection import Cells, Selection, Split
+from dask_dml._data.inputs.rows import get_column, open_rows
+from dask_dml._data.values.sort_keys import SortKey
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.model_selection._thresholds import infer_time_key
 

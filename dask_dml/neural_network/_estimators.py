@@ -15,6 +15,10 @@ from sklearn.base import ClassifierMixin, RegressorMixin, is_classifier
 from sklearn.exceptions import ConvergenceWarning
 from sklearn.utils.validation import check_is_fitted
 
+from dask_dml._call.runtime.supervision import supervised
+from dask_dml._data.blocks.block_source import DaskSource, Source, merge_column_blocks
+from dask_dml._data.blocks.shuffle.plan import USUAL_BLOCKS, ShufflePlan
+from dask_dml._data.inputs.rows import Rows, open_rows
 from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery
 from dask_dml._engine.sgd.local_sgd import DescentProgress, LocalSGD
 from dask_dml._engine.sgd.schedule import BlockSchedule
@@ -24,10 +28,6 @@ from dask_dml._engine.sgd.shortfall import (
     falls_without_end,
     has_barely_begun,
 )
-from dask_dml._inputs.rows import Rows, open_rows
-from dask_dml._partitions.blocks.block_source import DaskSource, Source, merge_column_blocks
-from dask_dml._partitions.blocks.shuffle.plan import USUAL_BLOCKS, ShufflePlan
-from dask_dml._runtime.supervision import supervised
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.param_validation import (
     Count,
@@ -76,7 +76,7 @@ from dask_dml.neural_network._solver import (
 )
 
 if TYPE_CHECKING:
-    from dask_dml._numerics.matrix.operations import BlockMatrix
+    from dask_dml._math.matrix.operations import BlockMatrix
 
 _ROUNDS_PER_EPOCH = 4  # There are more if there are many blocks, and fewer if the blocks are small.
 _MIN_LOCAL_STEPS = 16  # An epoch is not divided into rounds of fewer steps.

@@ -17,7 +17,7 @@ from typing import Any, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml._numerics.matrix.operations import BlockMatrix, as_dense
+from dask_dml._math.matrix.operations import BlockMatrix, as_dense
 from dask_dml._utils.batches import batch_slices
 from dask_dml._utils.forks import freed_after_fork
 from dask_dml._utils.lazy_import import import_extra

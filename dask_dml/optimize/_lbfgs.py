@@ -1,4 +1,4 @@
-"""L-BFGS for a custom loss, built from the line search and the directions of `_solvers`."""
+"""L-BFGS for a custom loss, built from the line search and the directions of `_engine.solvers`."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ import numpy as np
 
 from dask_dml._engine.query import Query
 from dask_dml._engine.solver import CONVERGED, Solver, State, check_convergence
-from dask_dml._solvers.protocol import Evaluation
-from dask_dml._solvers.quasi_newton import PATIENCE, WolfeState, continue_line_search
+from dask_dml._engine.solvers.protocol import Evaluation
+from dask_dml._engine.solvers.quasi_newton import PATIENCE, WolfeState, continue_line_search
 from dask_dml._utils.typing import Array
 from dask_dml.optimize._objective import CustomObjective, Evaluate, check_finite_at_start
 

@@ -10,13 +10,13 @@ from typing import Any, Literal, NamedTuple, Self
 import numpy as np
 from sklearn.exceptions import ConvergenceWarning
 
+from dask_dml._distributed.topologies.topology import TrainingPlan
 from dask_dml._engine.data_summary import DataSummary, DataSummaryQuery
 from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.sgd.local_sgd import DescentProgress, LocalSGD
 from dask_dml._engine.sgd.schedule import BlockSchedule
 from dask_dml._engine.sgd.shortfall import ObjectiveCheck, falls_without_end, measure_outcome
 from dask_dml._engine.solver import CONVERGED, MAX_ITER, NotFiniteError
-from dask_dml._topologies.topology import TrainingPlan
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.param_validation import (
     Count,

@@ -11,13 +11,13 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from dask_dml._data.blocks.parties.access import MIN_GROUP_ROWS
 from dask_dml._engine.data_summary import aligned_weight
 from dask_dml._engine.query import Block, Query, ShardResult
 from dask_dml._engine.sgd.local_sgd import LocalSteps, StepSums
 from dask_dml._engine.sgd.shortfall import MAX_WHITENED, whiten
-from dask_dml._numerics.blas import single_threaded_blas
-from dask_dml._numerics.matrix.categorical import expand_codes
-from dask_dml._partitions.blocks.parties.access import MIN_GROUP_ROWS
+from dask_dml._math.blas import single_threaded_blas
+from dask_dml._math.matrix.categorical import expand_codes
 from dask_dml._utils.typing import Array
 from dask_dml.core._custom import BlockFormat, call_guarded, make_read_only
 from dask_dml.errors import IncompatibleError

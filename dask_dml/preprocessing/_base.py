@@ -5,7 +5,7 @@ handles in-memory data. For a Dask DataFrame, a Dask array, files or a dataset, 
 class is fitted on a `SurrogateSample`: a small DataFrame with the same column statistics as the
 full data. Each partition is then transformed when it is computed.
 
-`_input.py` opens X, and `_inputs/set_output.py` wraps the result, so a transformer never asks
+`_input.py` opens X, and `_data/inputs/set_output.py` wraps the result, so a transformer never asks
 which container it has. No statistics pass from one step of a pipeline to the next.
 
 To add a transformer (`MinMaxScaler` is a short example):
@@ -36,7 +36,7 @@ The rest is optional, and off until you ask for it:
 - ``_learns_from_sums = True`` accepts parties, with a surrogate of made-up rows; see that page.
 - `_column_attributes` lets wide arrays keep their column chunks, and category codes pass through
   (`_numbers.py`). `_neutral_values` then gives the one-hot features their entries.
-- `export` needs a translation in `_export/transformers.py`.
+- `export` needs a translation in `_tools/export/transformers.py`.
 - A search shares the output between candidates for classes in `model_selection/_shared_work.py`.
 """
 
@@ -56,33 +56,33 @@ from sklearn.base import BaseEstimator, OneToOneFeatureMixin
 from sklearn.utils.metaestimators import available_if
 from sklearn.utils.validation import check_is_fitted, validate_data
 
-from dask_dml._compat.sklearn import default_output, with_default_output
-from dask_dml._compat.stdlib import ordering_catchers
-from dask_dml._fit_wrapper import FitsNearWorkers
-from dask_dml._inputs.containers import RowFunction, container_of
-from dask_dml._inputs.coordinates import check_coordinates, remember_coordinates
-from dask_dml._inputs.raw_input import open_if_store, remember_raw_columns
-from dask_dml._inputs.rows import open_rows
-from dask_dml._inputs.set_output import in_container, like_rows, names_out
-from dask_dml._inputs.transformer_input import (
+from dask_dml._call.fit_wrapper import FitsNearWorkers
+from dask_dml._call.monitoring.stages import track_call
+from dask_dml._data.collections.base_dataset import BaseDataset
+from dask_dml._data.collections.conversion import unwrap_if_array
+from dask_dml._data.collections.coordinates import read_coordinates
+from dask_dml._data.encoding.summaries import TableSummary
+from dask_dml._data.encoding.summarize import Summarizer
+from dask_dml._data.encoding.surrogate import SurrogateSample, make_summarizer
+from dask_dml._data.inputs.containers import RowFunction, container_of
+from dask_dml._data.inputs.coordinates import check_coordinates, remember_coordinates
+from dask_dml._data.inputs.raw_input import open_if_store, remember_raw_columns
+from dask_dml._data.inputs.rows import open_rows
+from dask_dml._data.inputs.set_output import in_container, like_rows, names_out
+from dask_dml._data.inputs.transformer_input import (
     Converter,
     LazyInput,
     TransformerInput,
     reject_options,
 )
-from dask_dml._monitoring.stages import track_call
-from dask_dml._numerics.matrix.categorical import CategoricalBlock, CodedMatrix
-from dask_dml._numerics.matrix.operations import as_csr, as_dense
-from dask_dml._partitions.collections.base_dataset import BaseDataset
-from dask_dml._partitions.collections.conversion import unwrap_if_array
-from dask_dml._partitions.collections.coordinates import read_coordinates
-from dask_dml._partitions.values.dtypes import float_type, type_of
-from dask_dml._partitions.values.plain_values import check_numeric, plain_decimals
-from dask_dml._storage.models.persistence import SavedWhole
-from dask_dml._tables.encoding.summaries import TableSummary
-from dask_dml._tables.encoding.summarize import Summarizer
-from dask_dml._tables.encoding.surrogate import SurrogateSample, make_summarizer
-from dask_dml._tables.readers.file_schema import CsvOptions
+from dask_dml._data.models.persistence import SavedWhole
+from dask_dml._data.readers.file_schema import CsvOptions
+from dask_dml._data.values.dtypes import float_type, type_of
+from dask_dml._data.values.plain_values import check_numeric, plain_decimals
+from dask_dml._math.matrix.categorical import CategoricalBlock, CodedMatrix
+from dask_dml._math.matrix.operations import as_csr, as_dense
+from dask_dml._utils.compat.sklearn import default_output, with_default_output
+from dask_dml._utils.compat.stdlib import ordering_catchers
 from dask_dml.errors import DataError
 from dask_dml.preprocessing._column_chunks import map_chunks, narrow
 from dask_dml.preprocessing._input import (

@@ -16,30 +16,30 @@ from numpy.typing import ArrayLike, NDArray
 from sklearn.base import BaseEstimator, TransformerMixin
 from sklearn.utils.validation import check_is_fitted
 
-from dask_dml._faults.interrupts import spare_workers
-from dask_dml._fit_wrapper import FitsNearWorkers
-from dask_dml._inputs.containers import LocalTable, Table, container_of, table_of
-from dask_dml._inputs.set_output import in_container
-from dask_dml._partitions.collections.compute import compute_sum, snapshot_function, to_parts
-from dask_dml._partitions.collections.conversion import (
+from dask_dml._call.fit_wrapper import FitsNearWorkers
+from dask_dml._data.collections.compute import compute_sum, snapshot_function, to_parts
+from dask_dml._data.collections.conversion import (
     column_names,
     lazy_arrays,
     refuse_missing,
     unwrap_array,
 )
-from dask_dml._partitions.collections.dask_arrays import ravel_column
-from dask_dml._partitions.collections.dask_frames import get_meta, map_partitions
-from dask_dml._partitions.values.category_keys import ABSENT
-from dask_dml._partitions.values.distinct_values import (
+from dask_dml._data.collections.dask_arrays import ravel_column
+from dask_dml._data.collections.dask_frames import get_meta, map_partitions
+from dask_dml._data.encoding.category_codes import warn_of_temporal_categories
+from dask_dml._data.inputs.containers import LocalTable, Table, container_of, table_of
+from dask_dml._data.inputs.set_output import in_container
+from dask_dml._data.models.persistence import SavedWhole
+from dask_dml._data.values.category_keys import ABSENT
+from dask_dml._data.values.distinct_values import (
     CodeLookup,
     PartialCounts,
     factorize_values,
     pack_values,
 )
-from dask_dml._partitions.values.dtypes import has_known_categories
-from dask_dml._partitions.values.plain_values import as_pandas
-from dask_dml._storage.models.persistence import SavedWhole
-from dask_dml._tables.encoding.category_codes import warn_of_temporal_categories
+from dask_dml._data.values.dtypes import has_known_categories
+from dask_dml._data.values.plain_values import as_pandas
+from dask_dml._faults.interrupts import spare_workers
 from dask_dml.errors import DataError
 
 
@@ -396,7 +396,7 @@ class _LazyLabels(NamedTuple):
     def decode(self, encoder: LabelEncoder) -> Any:
         if encoder.dtype_ is None:
             return self._map(encoder._decode)
-        from dask_dml._compat.dask import frame_of_array
+        from dask_dml._utils.compat.dask import frame_of_array
 
         return map_partitions(encoder._decode, frame_of_array(self.values))
 

@@ -13,10 +13,10 @@ import pandas as pd
 import pyarrow as pa
 from numpy.typing import NDArray
 
-from dask_dml._partitions.values.category_keys import ABSENT, hash_names
-from dask_dml._partitions.values.category_names import list_float_aliases
-from dask_dml._partitions.values.distinct_values import CodeLookup, Values, are_numbers, pack_values
-from dask_dml._partitions.values.factorized import read_categories
+from dask_dml._data.values.category_keys import ABSENT, hash_names
+from dask_dml._data.values.category_names import list_float_aliases
+from dask_dml._data.values.distinct_values import CodeLookup, Values, are_numbers, pack_values
+from dask_dml._data.values.factorized import read_categories
 
 
 class CategoryLookup:

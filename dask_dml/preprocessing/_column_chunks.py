@@ -19,14 +19,18 @@ from numpy.typing import DTypeLike, NDArray
 from sklearn.base import clone
 from sklearn.utils.validation import validate_data
 
-from dask_dml._compat.sklearn import with_default_output
-from dask_dml._inputs.transformer_input import TransformerInput, reject_options, summarize_block
-from dask_dml._monitoring.stages import track_call
-from dask_dml._partitions.collections.compute import add_in_tree, compute_tasks
-from dask_dml._partitions.values.dtypes import float_type
-from dask_dml._tables.encoding.summarize import PartialSummary, summarize_partition
-from dask_dml._tables.encoding.surrogate import SurrogateSample, choose_options
+from dask_dml._call.monitoring.stages import track_call
+from dask_dml._data.collections.compute import add_in_tree, compute_tasks
+from dask_dml._data.encoding.summarize import PartialSummary, summarize_partition
+from dask_dml._data.encoding.surrogate import SurrogateSample, choose_options
+from dask_dml._data.inputs.transformer_input import (
+    TransformerInput,
+    reject_options,
+    summarize_block,
+)
+from dask_dml._data.values.dtypes import float_type
 from dask_dml._utils.batches import chunk_edges
+from dask_dml._utils.compat.sklearn import with_default_output
 
 _LABELS = ("feature_names_in_", "_coordinates", "_raw_columns")
 

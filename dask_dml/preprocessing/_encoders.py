@@ -13,19 +13,19 @@ import sklearn.preprocessing
 from numpy.typing import DTypeLike, NDArray
 from sklearn.utils.validation import validate_data
 
-from dask_dml._compat.sklearn import with_default_output
-from dask_dml._compat.stdlib import filtering_warnings
-from dask_dml._numerics.matrix.categorical import NO_CATEGORY, CategoricalBlock
-from dask_dml._numerics.matrix.operations import as_dense
-from dask_dml._partitions.collections.dask_frames import compose_converters
-from dask_dml._partitions.values.category_keys import ABSENT
-from dask_dml._partitions.values.category_names import category_name
-from dask_dml._partitions.values.plain_values import as_pandas
-from dask_dml._tables.encoding.category_codes import warn_of_temporal_categories
-from dask_dml._tables.encoding.encoders import NamedBlock
-from dask_dml._tables.encoding.summaries import MAX_COUNTED_CATEGORIES
-from dask_dml._tables.encoding.surrogate import SurrogateSample
+from dask_dml._data.collections.dask_frames import compose_converters
+from dask_dml._data.encoding.category_codes import warn_of_temporal_categories
+from dask_dml._data.encoding.encoders import NamedBlock
+from dask_dml._data.encoding.summaries import MAX_COUNTED_CATEGORIES
+from dask_dml._data.encoding.surrogate import SurrogateSample
+from dask_dml._data.values.category_keys import ABSENT
+from dask_dml._data.values.category_names import category_name
+from dask_dml._data.values.plain_values import as_pandas
+from dask_dml._math.matrix.categorical import NO_CATEGORY, CategoricalBlock
+from dask_dml._math.matrix.operations import as_dense
 from dask_dml._utils.call_site import warn_at_call_site
+from dask_dml._utils.compat.sklearn import with_default_output
+from dask_dml._utils.compat.stdlib import filtering_warnings
 from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml._utils.objects import shorten_reprs
 from dask_dml.errors import DataError, DataWarning

@@ -17,28 +17,13 @@ from numpy.typing import NDArray
 from scipy.sparse import issparse
 from sklearn.base import BaseEstimator
 
-from dask_dml._compat.pandas import column_arrays
-from dask_dml._compat.sklearn import with_default_output
-from dask_dml._engine.query import Block
-from dask_dml._inputs.containers import container_of
-from dask_dml._inputs.coordinates import check_coordinates
-from dask_dml._inputs.raw_input import read_like_training
-from dask_dml._inputs.rows import Rows, get_parties, open_rows
-from dask_dml._inputs.transformer_input import (
-    ArrayInput,
-    FrameInput,
-    MemoryInput,
-    PandasInput,
-    TransformerInput,
-    reject_options,
-)
-from dask_dml._numerics.matrix.categorical import expand_codes
-from dask_dml._numerics.matrix.operations import BlockMatrix
-from dask_dml._partitions.collections.chunking import BLOCK_BYTES
-from dask_dml._partitions.collections.compute import current_workers
-from dask_dml._partitions.collections.conversion import column_names, is_frame, unwrap_if_array
-from dask_dml._partitions.collections.coordinates import is_data_array, read_coordinates
-from dask_dml._partitions.collections.dask_arrays import (
+from dask_dml._call.runtime.party_sums import open_party_sums
+from dask_dml._data.block_statistics import count_sample_rows
+from dask_dml._data.collections.chunking import BLOCK_BYTES
+from dask_dml._data.collections.compute import current_workers
+from dask_dml._data.collections.conversion import column_names, is_frame, unwrap_if_array
+from dask_dml._data.collections.coordinates import is_data_array, read_coordinates
+from dask_dml._data.collections.dask_arrays import (
     count_joined_bytes,
     densify,
     has_column_chunks,
@@ -48,22 +33,37 @@ from dask_dml._partitions.collections.dask_arrays import (
     with_origin,
     with_whole_samples,
 )
-from dask_dml._partitions.collections.dask_frames import (
+from dask_dml._data.collections.dask_frames import (
     EncodedRows,
     get_lengths,
     is_dask_frame,
     map_partitions,
     refuse_series,
 )
-from dask_dml._partitions.collections.integer_features import widen_integers
-from dask_dml._partitions.values.dtypes import is_numpy_number
-from dask_dml._partitions.values.origins import attach_record, get_record
-from dask_dml._runtime.party_sums import open_party_sums
-from dask_dml._storage.parties.federated_dataset import JoinedRows
-from dask_dml._tables.block_statistics import count_sample_rows
-from dask_dml._tables.encoding.encoders import NamedBlock
-from dask_dml._tables.encoding.surrogate import SurrogateSample
-from dask_dml._tables.readers.read_frame import are_table_files, open_for_model
+from dask_dml._data.collections.integer_features import widen_integers
+from dask_dml._data.encoding.encoders import NamedBlock
+from dask_dml._data.encoding.surrogate import SurrogateSample
+from dask_dml._data.inputs.containers import container_of
+from dask_dml._data.inputs.coordinates import check_coordinates
+from dask_dml._data.inputs.raw_input import read_like_training
+from dask_dml._data.inputs.rows import Rows, get_parties, open_rows
+from dask_dml._data.inputs.transformer_input import (
+    ArrayInput,
+    FrameInput,
+    MemoryInput,
+    PandasInput,
+    TransformerInput,
+    reject_options,
+)
+from dask_dml._data.parties.federated_dataset import JoinedRows
+from dask_dml._data.readers.read_frame import are_table_files, open_for_model
+from dask_dml._data.values.dtypes import is_numpy_number
+from dask_dml._data.values.origins import attach_record, get_record
+from dask_dml._engine.query import Block
+from dask_dml._math.matrix.categorical import expand_codes
+from dask_dml._math.matrix.operations import BlockMatrix
+from dask_dml._utils.compat.pandas import column_arrays
+from dask_dml._utils.compat.sklearn import with_default_output
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.preprocessing._column_chunks import WideInput
 from dask_dml.preprocessing._numbers import (

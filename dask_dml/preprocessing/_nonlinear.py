@@ -11,11 +11,11 @@ from numpy.typing import DTypeLike
 from sklearn.base import BaseEstimator, TransformerMixin, clone
 from sklearn.utils.validation import check_array, has_fit_parameter
 
-from dask_dml._inputs.coordinates import check_coordinates, remember_coordinates
-from dask_dml._inputs.transformer_input import LazyInput
-from dask_dml._numerics.matrix.operations import empty_csr
-from dask_dml._partitions.collections.coordinates import read_coordinates
-from dask_dml._tables.encoding.surrogate import SurrogateSample
+from dask_dml._data.collections.coordinates import read_coordinates
+from dask_dml._data.encoding.surrogate import SurrogateSample
+from dask_dml._data.inputs.coordinates import check_coordinates, remember_coordinates
+from dask_dml._data.inputs.transformer_input import LazyInput
+from dask_dml._math.matrix.operations import empty_csr
 from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml.preprocessing._base import NumberTransformer
 from dask_dml.preprocessing._input import map_as_given

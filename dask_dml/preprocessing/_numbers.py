@@ -18,12 +18,12 @@ from scipy.sparse import csr_array, hstack, issparse
 from sklearn.base import BaseEstimator
 from sklearn.utils.validation import validate_data
 
-from dask_dml._inputs.containers import BlockFunction, RowFunction
-from dask_dml._inputs.rows import Rows
-from dask_dml._numerics.matrix.categorical import CategoricalBlock
-from dask_dml._numerics.matrix.operations import BlockMatrix, as_csr, as_dense
-from dask_dml._partitions.collections.dask_arrays import RowArray
-from dask_dml._runtime.runtime import default_runtime
+from dask_dml._call.runtime.runtime import default_runtime
+from dask_dml._data.collections.dask_arrays import RowArray
+from dask_dml._data.inputs.containers import BlockFunction, RowFunction
+from dask_dml._data.inputs.rows import Rows
+from dask_dml._math.matrix.categorical import CategoricalBlock
+from dask_dml._math.matrix.operations import BlockMatrix, as_csr, as_dense
 from dask_dml.errors import DataError
 
 

@@ -16,15 +16,15 @@ from scipy.sparse import csc_array, csc_matrix, csr_array, csr_matrix
 from scipy.special import ndtri
 from sklearn.utils.validation import FLOAT_DTYPES, check_array, validate_data
 
-from dask_dml._inputs.coordinates import check_coordinates, remember_coordinates
-from dask_dml._inputs.rows import open_rows
-from dask_dml._inputs.transformer_input import TransformerInput
-from dask_dml._partitions.collections.conversion import compute_known_columns, unwrap_if_array
-from dask_dml._partitions.collections.coordinates import read_coordinates
-from dask_dml._partitions.collections.dask_arrays import refuse_extra_dimensions
-from dask_dml._partitions.values.dtypes import is_numpy_number
-from dask_dml._runtime.supervision import supervised
-from dask_dml._tables.encoding.surrogate import SurrogateSample, reduce_known
+from dask_dml._call.runtime.supervision import supervised
+from dask_dml._data.collections.conversion import compute_known_columns, unwrap_if_array
+from dask_dml._data.collections.coordinates import read_coordinates
+from dask_dml._data.collections.dask_arrays import refuse_extra_dimensions
+from dask_dml._data.encoding.surrogate import SurrogateSample, reduce_known
+from dask_dml._data.inputs.coordinates import check_coordinates, remember_coordinates
+from dask_dml._data.inputs.rows import open_rows
+from dask_dml._data.inputs.transformer_input import TransformerInput
+from dask_dml._data.values.dtypes import is_numpy_number
 from dask_dml.preprocessing._base import NumberTransformer
 from dask_dml.preprocessing._input import as_matrix, count_one_hot, name_features, open_in_memory
 from dask_dml.preprocessing._numbers import check_features, count_features, select_numbers

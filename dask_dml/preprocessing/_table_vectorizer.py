@@ -22,53 +22,32 @@ from sklearn.utils.validation import (
     column_or_1d,
 )
 
-from dask_dml._faults.client import cluster_client
-from dask_dml._fit_wrapper import FitsNearWorkers
-from dask_dml._inputs.containers import (
-    LazyTable,
-    LocalTable,
-    Table,
-    container_of,
-    table_of,
-)
-from dask_dml._inputs.coordinates import check_coordinates, remember_coordinates
-from dask_dml._inputs.raw_input import open_if_store, read_stored_table
-from dask_dml._inputs.rows import Rows, open_rows
-from dask_dml._inputs.set_output import RowTransformer
-from dask_dml._inputs.transformer_input import LazyInput, SummarizedInput
-from dask_dml._monitoring.stages import track_call
-from dask_dml._partitions.collections.conversion import (
+from dask_dml._call.fit_wrapper import FitsNearWorkers
+from dask_dml._call.monitoring.stages import track_call
+from dask_dml._data.collections.conversion import (
     compute_columns,
     compute_known_columns,
     open_single_target,
     unwrap_array,
 )
-from dask_dml._partitions.collections.coordinates import read_coordinates
-from dask_dml._partitions.collections.dask_arrays import (
+from dask_dml._data.collections.coordinates import read_coordinates
+from dask_dml._data.collections.dask_arrays import (
     known_lengths,
     refuse_extra_dimensions,
     with_whole_samples,
 )
-from dask_dml._partitions.collections.dask_frames import get_dataset, get_lengths, get_meta
-from dask_dml._partitions.values.dtypes import CATEGORY, kind_of
-from dask_dml._partitions.values.names import default_names
-from dask_dml._partitions.values.notation import get_decimals, get_notations
-from dask_dml._partitions.values.origins import format_origins, mark_as_new
-from dask_dml._partitions.values.parse_text import ISO
-from dask_dml._partitions.values.parse_warnings import warn_of_columns
-from dask_dml._partitions.values.plain_values import are_named_rows
-from dask_dml._storage.models.persistence import SavedWhole
-from dask_dml._tables.encoding.added_means import add_means, may_add_means
-from dask_dml._tables.encoding.batch_check import BatchCheck, is_partial, reconcile
-from dask_dml._tables.encoding.checked_encoding import check_partitions
-from dask_dml._tables.encoding.cross_fitting import (
+from dask_dml._data.collections.dask_frames import get_dataset, get_lengths, get_meta
+from dask_dml._data.encoding.added_means import add_means, may_add_means
+from dask_dml._data.encoding.batch_check import BatchCheck, is_partial, reconcile
+from dask_dml._data.encoding.checked_encoding import check_partitions
+from dask_dml._data.encoding.cross_fitting import (
     choose_folds,
     cross_fit,
     fold_by_time,
     guess_folds,
     list_folds,
 )
-from dask_dml._tables.encoding.encoders import (
+from dask_dml._data.encoding.encoders import (
     FEW_ROWS,
     Encoder,
     FrameEncoder,
@@ -78,8 +57,8 @@ from dask_dml._tables.encoding.encoders import (
     TimeEncoder,
     VectorEncoder,
 )
-from dask_dml._tables.encoding.feature_origins import list_origins
-from dask_dml._tables.encoding.folds import (
+from dask_dml._data.encoding.feature_origins import list_origins
+from dask_dml._data.encoding.folds import (
     N_FOLDS,
     AtRandom,
     ByGroup,
@@ -89,10 +68,10 @@ from dask_dml._tables.encoding.folds import (
     Folds,
     count_folds,
 )
-from dask_dml._tables.encoding.high_cardinality import TargetMeans
-from dask_dml._tables.encoding.interactions import choose_pairs
-from dask_dml._tables.encoding.schema import learn_schema
-from dask_dml._tables.encoding.select_encoder import (
+from dask_dml._data.encoding.high_cardinality import TargetMeans
+from dask_dml._data.encoding.interactions import choose_pairs
+from dask_dml._data.encoding.schema import learn_schema
+from dask_dml._data.encoding.select_encoder import (
     CATEGORY_KINDS,
     DATE_KINDS,
     KINDS,
@@ -101,16 +80,37 @@ from dask_dml._tables.encoding.select_encoder import (
     EncoderOptions,
     choose_encoders,
 )
-from dask_dml._tables.encoding.summaries import SummaryOptions, TableSummary
-from dask_dml._tables.encoding.summarize import (
+from dask_dml._data.encoding.summaries import SummaryOptions, TableSummary
+from dask_dml._data.encoding.summarize import (
     Summarizer,
     has_text_columns,
     summarize_partition,
     summarize_table,
 )
-from dask_dml._tables.readers.file_schema import CsvOptions
-from dask_dml._tables.readers.listing import list_files
-from dask_dml._tables.readers.read_frame import are_table_files, open_for_model, open_tables
+from dask_dml._data.inputs.containers import (
+    LazyTable,
+    LocalTable,
+    Table,
+    container_of,
+    table_of,
+)
+from dask_dml._data.inputs.coordinates import check_coordinates, remember_coordinates
+from dask_dml._data.inputs.raw_input import open_if_store, read_stored_table
+from dask_dml._data.inputs.rows import Rows, open_rows
+from dask_dml._data.inputs.set_output import RowTransformer
+from dask_dml._data.inputs.transformer_input import LazyInput, SummarizedInput
+from dask_dml._data.models.persistence import SavedWhole
+from dask_dml._data.readers.file_schema import CsvOptions
+from dask_dml._data.readers.listing import list_files
+from dask_dml._data.readers.read_frame import are_table_files, open_for_model, open_tables
+from dask_dml._data.values.dtypes import CATEGORY, kind_of
+from dask_dml._data.values.names import default_names
+from dask_dml._data.values.notation import get_decimals, get_notations
+from dask_dml._data.values.origins import format_origins, mark_as_new
+from dask_dml._data.values.parse_text import ISO
+from dask_dml._data.values.parse_warnings import warn_of_columns
+from dask_dml._data.values.plain_values import are_named_rows
+from dask_dml._faults.client import cluster_client
 from dask_dml._utils.objects import join_reprs, shorten_list
 from dask_dml._utils.param_validation import (
     Count,
@@ -947,7 +947,7 @@ def _open_table(X: Any) -> Table:
     if table := rows.container.table:
         return table
     if rows.is_lazy:
-        from dask_dml._compat.dask import frame_of_array
+        from dask_dml._utils.compat.dask import frame_of_array
 
         if not isinstance(X._meta, np.ndarray):
             raise DataError(

@@ -15,20 +15,20 @@ from numpy.typing import DTypeLike, NDArray
 from sklearn.model_selection import KFold, StratifiedKFold
 from sklearn.utils.multiclass import type_of_target
 
-from dask_dml._compat.sklearn import validate_params
-from dask_dml._inputs.transformer_input import LazyInput, reject_options
-from dask_dml._partitions.values.parse_warnings import warn_of_columns
-from dask_dml._tables.encoding.cross_fitting import with_random_groups
-from dask_dml._tables.encoding.encoders import GROUP_COLUMN
-from dask_dml._tables.encoding.surrogate import SurrogateSample
-from dask_dml._tables.encoding.target_sums import (
+from dask_dml._data.encoding.cross_fitting import with_random_groups
+from dask_dml._data.encoding.encoders import GROUP_COLUMN
+from dask_dml._data.encoding.surrogate import SurrogateSample
+from dask_dml._data.encoding.target_sums import (
     MAX_TARGET_CLASSES,
     N_GROUPS,
     TargetSums,
     select_training_groups,
     shrink_means,
 )
+from dask_dml._data.inputs.transformer_input import LazyInput, reject_options
+from dask_dml._data.values.parse_warnings import warn_of_columns
 from dask_dml._utils.call_site import warn_at_call_site
+from dask_dml._utils.compat.sklearn import validate_params
 from dask_dml._utils.typing import Array
 from dask_dml.errors import DataError, DataWarning, IncompatibleError
 from dask_dml.preprocessing._encoders import BaseEncoder, CategoryLocator

@@ -17,21 +17,21 @@ from sklearn.base import ClassifierMixin, RegressorMixin
 from sklearn.utils import Bunch
 from sklearn.utils.validation import check_is_fitted
 
+from dask_dml._call.jobs.placement import keep_with_data
+from dask_dml._call.monitoring.stages import track_call
+from dask_dml._call.runtime.restart import finishing_run
+from dask_dml._call.runtime.runtime import Runtime, check_runtime_and_callbacks, default_runtime
+from dask_dml._call.runtime.supervision import open_scope, supervised
+from dask_dml._data.collections.dask_frames import (
+    as_predictions,
+)
+from dask_dml._data.inputs.containers import container_of, open_container
+from dask_dml._data.inputs.rows import open_with_target
+from dask_dml._data.models.persistence import Storable
 from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.loop import Callback, RunSpec, run_solver
 from dask_dml._engine.miscalculation import MiscalculationError
-from dask_dml._inputs.containers import container_of, open_container
-from dask_dml._inputs.rows import open_with_target
-from dask_dml._jobs.placement import keep_with_data
-from dask_dml._monitoring.stages import track_call
-from dask_dml._numerics.environment import describe_environment
-from dask_dml._partitions.collections.dask_frames import (
-    as_predictions,
-)
-from dask_dml._runtime.restart import finishing_run
-from dask_dml._runtime.runtime import Runtime, check_runtime_and_callbacks, default_runtime
-from dask_dml._runtime.supervision import open_scope, supervised
-from dask_dml._storage.models.persistence import Storable
+from dask_dml._math.environment import describe_environment
 from dask_dml._utils.call_site import warn_at_call_site
 from dask_dml._utils.objects import without_keys
 from dask_dml._utils.param_validation import (

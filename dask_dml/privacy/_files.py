@@ -15,16 +15,16 @@ from pathlib import Path
 import pandas as pd
 from dask.delayed import Delayed, delayed
 
-from dask_dml._partitions.blocks.cache.store import CacheSettings
-from dask_dml._partitions.collections.file_parts import CsvPart, File, FilePartition, ParquetPart
-from dask_dml._tables.readers import csv
-from dask_dml._tables.readers.csv_stream import open_csv
-from dask_dml._tables.readers.decoded_parts import DecodedParts
-from dask_dml._tables.readers.dialect import Sniffer
-from dask_dml._tables.readers.file_schema import VERBATIM, CsvOptions
-from dask_dml._tables.readers.listing import list_files
-from dask_dml._tables.readers.parquet import read_stored
-from dask_dml._tables.readers.read_frame import read_footers, scan_files
+from dask_dml._data.blocks.cache.store import CacheSettings
+from dask_dml._data.collections.file_parts import CsvPart, File, FilePartition, ParquetPart
+from dask_dml._data.readers import csv
+from dask_dml._data.readers.csv_stream import open_csv
+from dask_dml._data.readers.decoded_parts import DecodedParts
+from dask_dml._data.readers.dialect import Sniffer
+from dask_dml._data.readers.file_schema import VERBATIM, CsvOptions
+from dask_dml._data.readers.listing import list_files
+from dask_dml._data.readers.parquet import read_stored
+from dask_dml._data.readers.read_frame import read_footers, scan_files
 from dask_dml._utils.paths import as_local_path
 from dask_dml.errors import IngestError
 

@@ -2,7 +2,7 @@
 
 A value is encoded without looking at any other value, and no value raises an error or a warning,
 except an id that has been a float.
-The converters in `_partitions.values.dtypes` are not used, because they infer formats from whole
+The converters in `_data.values.dtypes` are not used, because they infer formats from whole
 columns.
 """
 
@@ -21,9 +21,9 @@ import numpy as np
 import pandas as pd
 from numpy.typing import DTypeLike, NDArray
 
-from dask_dml._partitions.values.category_names import category_name, plain_name
-from dask_dml._partitions.values.dtypes import is_missing_value, value_type
-from dask_dml._partitions.values.parse_text import (
+from dask_dml._data.values.category_names import category_name, plain_name
+from dask_dml._data.values.dtypes import is_missing_value, value_type
+from dask_dml._data.values.parse_text import (
     BOOLEANS,
     FALSE,
     MISSING_MARKS,

@@ -19,16 +19,16 @@ import pandas as pd
 from dask.delayed import delayed
 from distributed import Client
 
-from dask_dml._faults.client import cluster_client, ignoring_cluster
-from dask_dml._partitions.blocks.block_source import ArraySource, DaskSource, Source
-from dask_dml._partitions.collections.chunking import choose_grid
-from dask_dml._partitions.collections.conversion import is_any_frame, is_frame, unwrap_array
-from dask_dml._partitions.collections.dask_arrays import join_chunks, with_known_chunks
-from dask_dml._partitions.collections.dask_frames import (
+from dask_dml._data.blocks.block_source import ArraySource, DaskSource, Source
+from dask_dml._data.collections.chunking import choose_grid
+from dask_dml._data.collections.conversion import is_any_frame, is_frame, unwrap_array
+from dask_dml._data.collections.dask_arrays import join_chunks, with_known_chunks
+from dask_dml._data.collections.dask_frames import (
     delayed_partitions,
     is_dask_frame,
     is_transformed,
 )
+from dask_dml._faults.client import cluster_client, ignoring_cluster
 from dask_dml._utils.paths import as_local_path, refuse_url, without_secrets
 from dask_dml._utils.typing import Array
 from dask_dml.errors import IncompatibleError

@@ -19,15 +19,15 @@ from numpy.typing import NDArray
 from scipy.sparse import csr_array
 from sklearn.utils.validation import check_is_fitted
 
+from dask_dml._call.runtime.supervision import supervised
+from dask_dml._data.collections.compute import compute
+from dask_dml._data.collections.dask_arrays import join_chunks
+from dask_dml._data.collections.dask_frames import as_predictions
+from dask_dml._data.inputs.containers import LocalTable, Table
+from dask_dml._data.inputs.rows import Rows
 from dask_dml._engine.data_summary import DataSummaryQuery
-from dask_dml._inputs.containers import LocalTable, Table
-from dask_dml._inputs.rows import Rows
-from dask_dml._numerics.blas import single_threaded_blas
-from dask_dml._numerics.matrix.operations import empty_csr
-from dask_dml._partitions.collections.compute import compute
-from dask_dml._partitions.collections.dask_arrays import join_chunks
-from dask_dml._partitions.collections.dask_frames import as_predictions
-from dask_dml._runtime.supervision import supervised
+from dask_dml._math.blas import single_threaded_blas
+from dask_dml._math.matrix.operations import empty_csr
 from dask_dml._utils.batches import even_edges
 from dask_dml._utils.param_validation import Count, Positive, with_parameters
 from dask_dml._utils.serialization import check_arrays, require
@@ -579,7 +579,7 @@ class _Scorer:
 
     def to_frame(self, parts: list[Any], users: pd.Index) -> Any:
         """Join Delayed results of `rank` or `fold_in` into a Dask DataFrame."""
-        from dask_dml._compat.dask import join_partitions
+        from dask_dml._utils.compat.dask import join_partitions
 
         no_results = pd.DataFrame(dict.fromkeys(("query", "item", "rank"), np.empty(0, np.int64)))
         names = self.schema.user, self.schema.item

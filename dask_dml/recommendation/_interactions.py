@@ -15,8 +15,8 @@ from numpy.typing import NDArray
 from pandas.api.types import is_integer_dtype, is_numeric_dtype
 from scipy.sparse import csr_array
 
-from dask_dml._inputs.containers import Table, container_of, open_container
-from dask_dml._partitions.values.distinct_values import Values, concatenate_values, pack_values
+from dask_dml._data.inputs.containers import Table, container_of, open_container
+from dask_dml._data.values.distinct_values import Values, concatenate_values, pack_values
 from dask_dml._utils.batches import split_by_lengths
 from dask_dml._utils.packing import in_one_layer
 from dask_dml._utils.sizes import SizedByAttributes

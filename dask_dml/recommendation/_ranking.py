@@ -12,13 +12,13 @@ from numpy.typing import NDArray
 from pandas.api.types import is_numeric_dtype, is_object_dtype
 from scipy.sparse import csr_array
 
-from dask_dml import _kernels
-from dask_dml._compat.stdlib import ordering_catchers
-from dask_dml._numerics.blas import single_threaded_blas
-from dask_dml._partitions.collections.compute import compute
-from dask_dml._partitions.collections.dask_frames import is_dask_frame
+from dask_dml._data.collections.compute import compute
+from dask_dml._data.collections.dask_frames import is_dask_frame
+from dask_dml._math import kernels
+from dask_dml._math.blas import single_threaded_blas
 from dask_dml._utils.batches import batch_slices
 from dask_dml._utils.call_site import warn_at_call_site
+from dask_dml._utils.compat.stdlib import ordering_catchers
 from dask_dml.errors import DataError, DataWarning
 from dask_dml.recommendation._interactions import open_interactions
 
@@ -60,7 +60,7 @@ def find_best(
         for tile_queries in batch_slices(len(queries), _TILE_USERS):
             for tile_items in batch_slices(len(items), _TILE_ITEMS):
                 tile = queries[tile_queries] @ items[tile_items].T
-                _kernels.keep_best(
+                kernels.keep_best(
                     tile,
                     items=item_numbers[tile_items],
                     indptr=indptr[tile_queries.start : tile_queries.stop + 1],
@@ -215,7 +215,7 @@ def _match_ids(best: Any, relevant: Any) -> list[Any]:
     tables = [table.astype(common_dtypes).rename(columns=names) for table in (best, relevant)]
     if not any(map(is_dask_frame, tables)):
         return tables
-    from dask_dml._compat.dask import join_partitions
+    from dask_dml._utils.compat.dask import join_partitions
 
     return [t if is_dask_frame(t) else join_partitions([dask.delayed(t)], t[:0]) for t in tables]
 

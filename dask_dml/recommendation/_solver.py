@@ -18,10 +18,10 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy.sparse import csr_array
 
-from dask_dml import _kernels
 from dask_dml._engine.query import Block, Query
 from dask_dml._engine.solver import ALL_ROUNDS, Solver, State
-from dask_dml._numerics.matrix.padding import pad_length
+from dask_dml._math import kernels
+from dask_dml._math.matrix.padding import pad_length
 from dask_dml._utils.typing import Array
 from dask_dml.errors import FitError
 
@@ -125,7 +125,7 @@ class FixedSide:
         losses = sum_per_row(matrix, loss_at_zero)
         mean_square = self.squares / len(self.columns)
         # This fills `factors`, and lowers `losses` from their values at zero.
-        _kernels.solve_factors(
+        kernels.solve_factors(
             indptr,
             indices,
             weights=weights,

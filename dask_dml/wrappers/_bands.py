@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from dask_dml._partitions.values.cf_encoding import ENCODING_ATTRIBUTES
+from dask_dml._data.values.cf_encoding import ENCODING_ATTRIBUTES
 from dask_dml.errors import DataError
 
 if TYPE_CHECKING:

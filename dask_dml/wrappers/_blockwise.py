@@ -26,45 +26,49 @@ from sklearn.preprocessing import TargetEncoder
 from sklearn.utils import check_random_state, get_tags
 from sklearn.utils.metaestimators import available_if
 
-from dask_dml._compat.stdlib import filtering_warnings, ordering_catchers
-from dask_dml._distributed.locality import load_into_this_process
-from dask_dml._distributed.tasks import new_run_id
-from dask_dml._engine.executor import Executor
-from dask_dml._engine.local_executor import LocalExecutor
-from dask_dml._engine.query import Block
-from dask_dml._fit_wrapper import FitsNearWorkers
-from dask_dml._inputs.containers import container_of
-from dask_dml._inputs.coordinates import check_coordinates, remember_coordinates
-from dask_dml._inputs.interop import (
+from dask_dml._call.fit_wrapper import FitsNearWorkers
+from dask_dml._call.runtime.runtime import default_runtime
+from dask_dml._call.runtime.supervision import supervised
+from dask_dml._data.blocks.block_source import DaskSource, dask_source
+from dask_dml._data.collections.base_dataset import BaseDataset
+from dask_dml._data.collections.compute import compute_tasks, snapshot_function, to_parts
+from dask_dml._data.collections.conversion import lazy_arrays
+from dask_dml._data.collections.coordinates import read_coordinates
+from dask_dml._data.collections.dask_arrays import (
+    align_row_chunks,
+    flatten_samples,
+    known_lengths,
+    map_row_blocks,
+)
+from dask_dml._data.collections.dask_frames import (
+    as_partition_argument,
+    as_predictions,
+    open_blocks,
+)
+from dask_dml._data.encoding.encoders import NamedBlock
+from dask_dml._data.inputs.containers import container_of
+from dask_dml._data.inputs.coordinates import check_coordinates, remember_coordinates
+from dask_dml._data.inputs.interop import (
     arguments_to_memory,
     as_foreign_input,
     route_weights,
     takes_lazy_data,
     to_memory,
 )
-from dask_dml._inputs.raw_input import get_raw_columns, read_like_training, remember_raw_columns
-from dask_dml._inputs.rows import Rows, open_rows
-from dask_dml._partitions.blocks.block_source import DaskSource, dask_source
-from dask_dml._partitions.collections.base_dataset import BaseDataset
-from dask_dml._partitions.collections.compute import compute_tasks, snapshot_function, to_parts
-from dask_dml._partitions.collections.conversion import lazy_arrays
-from dask_dml._partitions.collections.coordinates import read_coordinates
-from dask_dml._partitions.collections.dask_arrays import (
-    align_row_chunks,
-    flatten_samples,
-    known_lengths,
-    map_row_blocks,
+from dask_dml._data.inputs.raw_input import (
+    get_raw_columns,
+    read_like_training,
+    remember_raw_columns,
 )
-from dask_dml._partitions.collections.dask_frames import (
-    as_partition_argument,
-    as_predictions,
-    open_blocks,
-)
-from dask_dml._partitions.values.masks import widen_and_fill
-from dask_dml._runtime.runtime import default_runtime
-from dask_dml._runtime.supervision import supervised
-from dask_dml._tables.encoding.encoders import NamedBlock
-from dask_dml._tables.readers.read_frame import are_table_files, open_for_model
+from dask_dml._data.inputs.rows import Rows, open_rows
+from dask_dml._data.readers.read_frame import are_table_files, open_for_model
+from dask_dml._data.values.masks import widen_and_fill
+from dask_dml._distributed.locality import load_into_this_process
+from dask_dml._distributed.tasks import new_run_id
+from dask_dml._engine.executor import Executor
+from dask_dml._engine.local_executor import LocalExecutor
+from dask_dml._engine.query import Block
+from dask_dml._utils.compat.stdlib import filtering_warnings, ordering_catchers
 from dask_dml._utils.param_validation import no_effect, with_parameters
 from dask_dml._utils.pipelines import check_can_predict, get_wrapped
 from dask_dml.errors import DataError, IncompatibleError
@@ -305,7 +309,7 @@ class ParallelPostFit(MetaEstimatorMixin, BaseEstimator):
         meta = self._infer_meta(model, method, blocks, frame=input_frame, names=names)
         apply = partial(_apply, model, method, names=names, empty=meta)
         if hasattr(meta, "iloc"):
-            from dask_dml._compat.dask import frame_of_array
+            from dask_dml._utils.compat.dask import frame_of_array
 
             input_frame = frame_of_array(blocks) if input_frame is None else input_frame
             shared_apply = as_partition_argument(snapshot_function(apply))

@@ -19,12 +19,12 @@ import numpy as np
 from dask.array.core import normalize_chunks
 from numpy.typing import NDArray
 
-from dask_dml._numerics.matrix.operations import as_dense
-from dask_dml._partitions.collections.chunking import BLOCK_BYTES
-from dask_dml._partitions.collections.compute import compute, snapshot_function
-from dask_dml._partitions.collections.coordinates import format_label, is_data_array
-from dask_dml._partitions.collections.dask_arrays import join_chunks, map_row_blocks
-from dask_dml._partitions.values.cf_encoding import Decoder, refuse_undecoded
+from dask_dml._data.collections.chunking import BLOCK_BYTES
+from dask_dml._data.collections.compute import compute, snapshot_function
+from dask_dml._data.collections.coordinates import format_label, is_data_array
+from dask_dml._data.collections.dask_arrays import join_chunks, map_row_blocks
+from dask_dml._data.values.cf_encoding import Decoder, refuse_undecoded
+from dask_dml._math.matrix.operations import as_dense
 from dask_dml._utils.objects import get_library
 from dask_dml.errors import DataError
 from dask_dml.wrappers import _bands as bands

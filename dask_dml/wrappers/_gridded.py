@@ -17,17 +17,17 @@ from sklearn.utils import Tags, get_tags
 from sklearn.utils.metaestimators import available_if
 from sklearn.utils.validation import check_is_fitted
 
-from dask_dml._compat.sklearn import get_search_base
+from dask_dml._call.fit_wrapper import near_workers
+from dask_dml._call.runtime.supervision import open_scope
+from dask_dml._data.collections.compute import compute
+from dask_dml._data.collections.coordinates import is_data_array
+from dask_dml._data.collections.dask_arrays import with_known_chunks
+from dask_dml._data.inputs.interop import arguments_to_memory, takes_lazy_data
+from dask_dml._data.models.persistence import SavedWhole, save
+from dask_dml._data.values.cf_encoding import Decoder
 from dask_dml._distributed.cached_data import cache_data
-from dask_dml._fit_wrapper import near_workers
-from dask_dml._inputs.interop import arguments_to_memory, takes_lazy_data
-from dask_dml._partitions.collections.compute import compute
-from dask_dml._partitions.collections.coordinates import is_data_array
-from dask_dml._partitions.collections.dask_arrays import with_known_chunks
-from dask_dml._partitions.values.cf_encoding import Decoder
-from dask_dml._runtime.supervision import open_scope
-from dask_dml._storage.models.persistence import SavedWhole, save
 from dask_dml._utils.call_site import warn_at_call_site
+from dask_dml._utils.compat.sklearn import get_search_base
 from dask_dml._utils.objects import without_keys
 from dask_dml._utils.param_validation import with_parameters
 from dask_dml._utils.pipelines import flatten_pipeline

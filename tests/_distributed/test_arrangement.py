@@ -5,9 +5,9 @@ from types import SimpleNamespace
 import dask.array as da
 import pytest
 
+from dask_dml._call.runtime.runtime import Arrange, ColumnRequest, Runtime
+from dask_dml._data.blocks.block_source import dask_source
 from dask_dml._distributed.locality import Fleet, arrange
-from dask_dml._partitions.blocks.block_source import dask_source
-from dask_dml._runtime.runtime import Arrange, ColumnRequest, Runtime
 from dask_dml.errors import IncompatibleError
 
 MILLION = 1_000_000

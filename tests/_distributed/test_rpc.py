@@ -14,17 +14,17 @@ from dask.task_spec import TaskRef
 from distributed import Status
 from distributed.protocol.pickle import dumps
 
+from dask_dml._data.blocks.cache.fit_cache import FitCache
 from dask_dml._distributed.rpc import RoundRequest, evaluate_own_blocks
 from dask_dml._distributed.shards import ShardInputs
 from dask_dml._distributed.tasks import keep_value
 from dask_dml._engine.data_summary import EncodeTarget
 from dask_dml._engine.held_chunks import BlockRequest, ChunkSpec, HeldChunk
 from dask_dml._engine.query import Query
+from dask_dml._engine.solvers.linear_sums.block_sums import block_statistics
+from dask_dml._engine.solvers.linear_sums.request import Request
 from dask_dml._engine.sums import TreeSum
-from dask_dml._numerics.loss.losses import LogisticLoss
-from dask_dml._partitions.blocks.cache.fit_cache import FitCache
-from dask_dml._solvers.linear_sums.block_sums import block_statistics
-from dask_dml._solvers.linear_sums.request import Request
+from dask_dml._math.loss.losses import LogisticLoss
 from dask_dml._utils.packing import pack_call
 
 N_BLOCKS = 4

@@ -18,11 +18,11 @@ from sklearn.base import clone
 from sklearn.exceptions import ConvergenceWarning
 
 import dask_dml as dml
+from dask_dml._data.collections.chunking import BlockGrid
+from dask_dml._data.zarr.locations import resolve_location
+from dask_dml._data.zarr.saved_arrays import load_arrays, save_arrays
+from dask_dml._data.zarr.store import FORMAT, read_manifest, write_manifest
 from dask_dml._engine.loop import FitStarted, RoundEnded
-from dask_dml._partitions.collections.chunking import BlockGrid
-from dask_dml._storage.zarr.locations import resolve_location
-from dask_dml._storage.zarr.saved_arrays import load_arrays, save_arrays
-from dask_dml._storage.zarr.store import FORMAT, read_manifest, write_manifest
 from dask_dml.ensemble import HistGradientBoostingClassifier
 from dask_dml.errors import (
     FaultWarning,
@@ -60,7 +60,7 @@ def small_blocks():
         return BlockGrid.regular(n_rows, n_columns, 64, n_columns)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("dask_dml._inputs.rows.choose_grid", choose)
+        patch.setattr("dask_dml._data.inputs.rows.choose_grid", choose)
         yield
 
 
@@ -286,7 +286,7 @@ def begun(interrupted, tmp_path):
 )
 def test_other_arguments_are_refused_by_name(begun, arguments, said, monkeypatch):
     # Before anything is read.
-    monkeypatch.setattr("dask_dml._runtime.runtime.Runtime.executor", None)
+    monkeypatch.setattr("dask_dml._call.runtime.runtime.Runtime.executor", None)
     with pytest.raises(IncompatibleError, match="another location, or remove") as raised:
         LogisticRegression(**{**begun, **arguments}).fit(X, TWO, WEIGHT)
     assert said in str(raised.value)
@@ -354,7 +354,8 @@ def test_other_blocks_and_names_are_refused(begun, monkeypatch):
     with pytest.raises(IncompatibleError, match=r"columns is .* there and .*'a' to 'd'"):
         LogisticRegression(**begun).fit(pd.DataFrame(X, columns=list("abcd")), TWO, WEIGHT)
     monkeypatch.setattr(
-        "dask_dml._inputs.rows.choose_grid", lambda n, p, *_, **__: BlockGrid.regular(n, p, 100, p)
+        "dask_dml._data.inputs.rows.choose_grid",
+        lambda n, p, *_, **__: BlockGrid.regular(n, p, 100, p),
     )
     with pytest.raises(IncompatibleError, match=r"'7 of 16-64 rows.*there and '4 of 100 rows"):
         LogisticRegression(**begun).fit(X, TWO, WEIGHT)

@@ -5,11 +5,11 @@ from __future__ import annotations
 import numpy as np
 
 import dask_dml as dml
+from dask_dml._call.monitoring.history import History
+from dask_dml._data.zarr import saved_arrays
 from dask_dml._engine.checkpoint import Progress
 from dask_dml._engine.checkpoint_manager import CheckpointManager
-from dask_dml._monitoring.history import History
-from dask_dml._solvers.line_search import LineState
-from dask_dml._storage.zarr import saved_arrays
+from dask_dml._engine.solvers.line_search import LineState
 
 
 class Clock:

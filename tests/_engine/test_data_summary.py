@@ -8,8 +8,8 @@ import scipy.sparse
 from hypothesis import given
 from hypothesis import strategies as st
 
+from dask_dml._data.values.targets import TargetKind
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget, compute_block_summary
-from dask_dml._partitions.values.targets import TargetKind
 from dask_dml.errors import DataError
 
 NAMES = ("distance", "speed", "delay")

@@ -12,17 +12,17 @@ import scipy.sparse
 from support.bits import same_bits
 from support.memory import leave_room
 
+from dask_dml._data.blocks.block_source import ArraySource, dask_source
+from dask_dml._data.values.targets import TargetKind
 from dask_dml._engine.data_summary import DataSummaryQuery, EncodeTarget, compute_block_summary
 from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.loop import RunSpec
 from dask_dml._engine.query import Block
+from dask_dml._engine.solvers.linear_sums.block_sums import block_statistics
+from dask_dml._engine.solvers.linear_sums.request import Request
+from dask_dml._engine.solvers.newton import Newton
 from dask_dml._engine.sums import TreeSum
-from dask_dml._numerics.loss.losses import LogisticLoss, SquaredLoss
-from dask_dml._partitions.blocks.block_source import ArraySource, dask_source
-from dask_dml._partitions.values.targets import TargetKind
-from dask_dml._solvers.linear_sums.block_sums import block_statistics
-from dask_dml._solvers.linear_sums.request import Request
-from dask_dml._solvers.newton import Newton
+from dask_dml._math.loss.losses import LogisticLoss, SquaredLoss
 from dask_dml.errors import DataError, FitError
 from dask_dml.linear_model._minimization.builders import build_goal
 from dask_dml.linear_model._minimization.minimize import minimize

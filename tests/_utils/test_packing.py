@@ -11,8 +11,8 @@ from types import ModuleType
 import dask
 import pytest
 
+from dask_dml._data.collections.conversion import is_any_frame
 from dask_dml._distributed.tasks import keep_value
-from dask_dml._partitions.collections.conversion import is_any_frame
 from dask_dml._utils.packing import FIRST_IMPORTED, call_packed, packed_function, packed_tasks
 
 # A worker that has just started: one thread imports the package, another is given a task of it.

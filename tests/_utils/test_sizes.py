@@ -8,7 +8,7 @@ import pytest
 from dask.sizeof import sizeof
 
 from dask_dml._engine.query import ShardResult
-from dask_dml._numerics.matrix.statistics import column_statistics
+from dask_dml._math.matrix.statistics import column_statistics
 from dask_dml.inspection._evaluation_pass import GroupSums, _RankedRows
 from dask_dml.recommendation._interactions import Schema
 

@@ -23,8 +23,8 @@ from peers import choose_estimator, read_features
 from works import GAP, Array, Target, Work, objective
 
 from dask_dml import linear_model
-from dask_dml._numerics.matrix.categorical import CategoricalBlock
-from dask_dml._numerics.matrix.operations import stack_rows
+from dask_dml._math.matrix.categorical import CategoricalBlock
+from dask_dml._math.matrix.operations import stack_rows
 
 # A program may take so long to read the data and to fit a few rows.
 READY_S = 60.0

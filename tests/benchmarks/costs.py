@@ -24,15 +24,15 @@ from scipy.special import expit, log1p
 from threadpoolctl import threadpool_limits
 from works import cluster, persisted_rows
 
-from dask_dml._compat.distributed import fetch_workers
+from dask_dml._data.blocks.block_source import dask_source
 from dask_dml._distributed.executor import ClusterExecutor
-from dask_dml._numerics.loss.losses import LogisticLoss
-from dask_dml._partitions.blocks.block_source import dask_source
-from dask_dml._solvers.linear_sums.block_sums import block_statistics
-from dask_dml._solvers.linear_sums.request import Request
+from dask_dml._engine.solvers.linear_sums.block_sums import block_statistics
+from dask_dml._engine.solvers.linear_sums.request import Request
+from dask_dml._math.loss.losses import LogisticLoss
 from dask_dml._transport.factory import open_transport
 from dask_dml._transport.message import Message
 from dask_dml._transport.nats_broker import open_broker
+from dask_dml._utils.compat.distributed import fetch_workers
 from dask_dml.datasets.synthetic import higgs_like
 from dask_dml.linear_model import LogisticRegression, SGDClassifier
 

@@ -7,12 +7,12 @@ from collections.abc import Callable
 
 from figures import Figure, Part
 
+from dask_dml._call.monitoring.dashboard import Board
+from dask_dml._call.monitoring.dashboard_client import pause_after_s
+from dask_dml._call.monitoring.history import History
 from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.loop import RoundEnded, RunSpec
-from dask_dml._html.rendering import render
-from dask_dml._monitoring.dashboard import Board
-from dask_dml._monitoring.dashboard_client import pause_after_s
-from dask_dml._monitoring.history import History
+from dask_dml._utils.html.rendering import render
 
 ROUNDS_A_SECOND = 100
 # The scheduler answers all its viewers so often.

@@ -23,9 +23,9 @@ from table_peers import measure_peer
 sys.path.append(str(Path(__file__).resolve().parent.parent))
 from support import id_tables
 
-from dask_dml._tables.encoding import credibility, high_cardinality, select_encoder
-from dask_dml._tables.encoding.encoders import NumberEncoder, TimeEncoder
-from dask_dml._tables.encoding.folds import AtRandom, ByValues
+from dask_dml._data.encoding import credibility, high_cardinality, select_encoder
+from dask_dml._data.encoding.encoders import NumberEncoder, TimeEncoder
+from dask_dml._data.encoding.folds import AtRandom, ByValues
 from dask_dml.ensemble import HistGradientBoostingClassifier, HistGradientBoostingRegressor
 from dask_dml.linear_model import LogisticRegression, Ridge
 from dask_dml.preprocessing import TableVectorizer, _table_vectorizer

@@ -19,11 +19,11 @@ from distributed import Status
 from distributed.protocol.pickle import dumps
 from distributed.scheduler import heartbeat_interval
 
-from dask_dml._compat.distributed import get_versions
 from dask_dml._faults.detection.failure_detector import TICK_S
 from dask_dml._faults.policy import FaultPolicy, Restriction
 from dask_dml._faults.scheduler_plugin import FaultMonitor
 from dask_dml._faults.worker_plugins import Helpers
+from dask_dml._utils.compat.distributed import get_versions
 from dask_dml._utils.version import __version__
 
 SETTLE_S = 5.0

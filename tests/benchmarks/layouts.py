@@ -19,7 +19,7 @@ from growth import seconds_of
 from works import cluster
 
 import dask_dml as dml
-from dask_dml._compat.distributed import fetch_workers
+from dask_dml._utils.compat.distributed import fetch_workers
 from dask_dml.datasets.synthetic import higgs_like
 from dask_dml.linear_model import LogisticRegression
 

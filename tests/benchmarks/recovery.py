@@ -85,7 +85,7 @@ def bench_recovery(scale: float) -> Part:
 
 def note_updates() -> None:
     """Have this worker note when it takes updates of the parameter server."""
-    from dask_dml._topologies.parameter_server import server
+    from dask_dml._distributed.topologies.parameter_server import server
 
     take = server.ServerState.update
     server.taken_s = []  # type: ignore[attr-defined]
@@ -101,7 +101,7 @@ def note_updates() -> None:
 
 def noted_updates() -> list[float]:
     """Return the times that this worker has noted."""
-    from dask_dml._topologies.parameter_server import server
+    from dask_dml._distributed.topologies.parameter_server import server
 
     return getattr(server, "taken_s", [])
 

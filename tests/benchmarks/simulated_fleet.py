@@ -24,6 +24,7 @@ from distributed.core import ConnectionPool, Server
 from distributed.utils import LoopRunner
 from figures import Figure, Part
 
+from dask_dml._data.blocks.block_source import ArraySource
 from dask_dml._distributed import context
 from dask_dml._distributed import executor as execution
 from dask_dml._distributed.block_table import BlockData
@@ -35,11 +36,10 @@ from dask_dml._distributed.rpc import (
     merge_rpc_results,
 )
 from dask_dml._distributed.timings import RoundTimings
+from dask_dml._engine.solvers.linear_sums.block_sums import Statistics
+from dask_dml._engine.solvers.linear_sums.request import Request
 from dask_dml._faults.policy import FaultPolicy, Restriction
-from dask_dml._numerics.loss.losses import LogisticLoss
-from dask_dml._partitions.blocks.block_source import ArraySource
-from dask_dml._solvers.linear_sums.block_sums import Statistics
-from dask_dml._solvers.linear_sums.request import Request
+from dask_dml._math.loss.losses import LogisticLoss
 
 N_WORKERS = 1_000
 N_BLOCKS = 10_000

@@ -11,8 +11,8 @@ import numpy as np
 from figures import Figure, Part
 
 import dask_dml as dml
-from dask_dml._study.policy import LOG_NAME, Policy
-from dask_dml._study.rehearsal import rehearse
+from dask_dml._tools.study.policy import LOG_NAME, Policy
+from dask_dml._tools.study.rehearsal import rehearse
 
 N_SITES = 10
 N_FEATURES = 100

@@ -15,8 +15,8 @@ from distributed import Client, LocalCluster, wait
 from peers import Table, Task
 from scipy.special import log1p, logsumexp, xlogy
 
-from dask_dml._compat.distributed import fetch_workers
-from dask_dml._numerics.matrix.operations import stack_rows
+from dask_dml._math.matrix.operations import stack_rows
+from dask_dml._utils.compat.distributed import fetch_workers
 from dask_dml.datasets import synthetic
 from dask_dml.datasets.orders import encoded_orders
 

@@ -13,9 +13,9 @@ from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import StandardScaler
 
 import dask_dml as dml
+from dask_dml._call.monitoring.history import FAULT_COLUMNS, HISTORY_COLUMNS
+from dask_dml._data.collections.chunking import choose_grid
 from dask_dml._engine.loop import FitEnded, FitStarted, RoundEnded, StageStarted
-from dask_dml._monitoring.history import FAULT_COLUMNS, HISTORY_COLUMNS
-from dask_dml._partitions.collections.chunking import choose_grid
 from dask_dml.decomposition import PCA
 from dask_dml.errors import DataError
 from dask_dml.linear_model import LinearRegression, LogisticRegression, PoissonRegressor, Ridge
@@ -43,7 +43,7 @@ def in_blocks(monkeypatch):
         grid = choose_grid(n_rows, n_columns, itemsize)
         return type(grid)(CHUNKS, grid.column_chunks)
 
-    monkeypatch.setattr("dask_dml._inputs.rows.choose_grid", cut)
+    monkeypatch.setattr("dask_dml._data.inputs.rows.choose_grid", cut)
 
 
 def classifier(**arguments):

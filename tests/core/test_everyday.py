@@ -25,9 +25,9 @@ from support.commands import call
 from support.networks import require_torch
 
 import dask_dml as dml
-from dask_dml._monitoring.dashboard import Board
-from dask_dml._monitoring.history import History
-from dask_dml._partitions.collections.compute import compute_tasks
+from dask_dml._call.monitoring.dashboard import Board
+from dask_dml._call.monitoring.history import History
+from dask_dml._data.collections.compute import compute_tasks
 from dask_dml.callbacks import StageStarted
 from dask_dml.ensemble import HistGradientBoostingClassifier
 from dask_dml.errors import DataError, DataWarning
@@ -176,7 +176,7 @@ def test_the_help_of_fit_starts_with_the_common_options_and_imports_no_models():
         "--model",
         "--estimator",
     ]
-    code = "import sys, dask_dml._cli.fit_command; assert 'sklearn' not in sys.modules"
+    code = "import sys, dask_dml._tools.cli.fit_command; assert 'sklearn' not in sys.modules"
     subprocess.run([sys.executable, "-c", code], check=True)
 
 

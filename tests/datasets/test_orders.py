@@ -5,7 +5,7 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from dask_dml._numerics.matrix.categorical import CategoricalBlock
+from dask_dml._math.matrix.categorical import CategoricalBlock
 from dask_dml.datasets.orders import encoded_orders, orders
 from dask_dml.linear_model import GammaRegressor, LogisticRegression, PoissonRegressor
 

@@ -14,7 +14,7 @@ from distributed.deploy import Cluster
 from support.networks import require_torch
 
 import dask_dml
-from dask_dml._cli import main
+from dask_dml._tools.cli import main
 from dask_dml.datasets import flights
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -9,7 +9,7 @@ from sklearn import ensemble as sklearn_ensemble
 from sklearn.exceptions import NotFittedError
 from support.bits import same_bits
 
-from dask_dml import _kernels
+from dask_dml._math import kernels
 from dask_dml.ensemble import HistGradientBoostingRegressor, RandomForestRegressor
 from dask_dml.ensemble._binning import BinLayout
 from dask_dml.ensemble._block_state import BlockArrays, DenseBins, Partition
@@ -24,7 +24,7 @@ Y = np.maximum(X[:, 0], X[:, 1]) + 0.3 * RNG.normal(size=3_000)
 
 
 def make_sums(stats):
-    magnitudes = np.zeros((2, _kernels.N_EXPONENTS), np.int64)
+    magnitudes = np.zeros((2, kernels.N_EXPONENTS), np.int64)
     return BoostingSums(np.zeros(2), np.ones(2), np.array(stats)[:, None], magnitudes)
 
 
@@ -44,13 +44,13 @@ def test_packed_histograms_do_not_overflow(n_large, large_curvature):
     scales = choose_scales(make_sums(stats))
     memory = derivatives.view(np.int32).ravel()
     bins = np.zeros((n_rows, 1), np.uint8)
-    _kernels.quantize_gradients(memory[None], 0, 0, scales)
+    kernels.quantize_gradients(memory[None], 0, 0, scales)
     order = np.arange(n_rows, dtype=np.int32)
     spans = np.array([[[0, n_rows], [n_rows, n_rows]]])
     block = BlockArrays(Partition(order[None], spans), memory[None], DenseBins(bins), None)
     layout = BinLayout(1, np.array([0, 1]), np.array([0]), np.zeros(1, np.uint8))
     sums = np.zeros((1, 3, 1), np.int32)
-    _kernels.build_histograms([block], layout, scales, np.zeros((1, 2), np.int64), sums)
+    kernels.build_histograms([block], layout, scales, np.zeros((1, 2), np.int64), sums)
     found = sums[0, :2, 0] / scales.item()[:2]
     np.testing.assert_allclose(found, [-sizes[:, 0].sum(), sizes[:, 1].sum()], rtol=1e-3)
     assert sums[0, 2, 0] == n_rows
@@ -109,7 +109,7 @@ def test_coarse_maxima_select_the_scale_of_the_exact_ones():
         totals = maxima * 10 ** rng.uniform(0, 7, 2)
         stats = GradientStats(*maxima, *totals, maxima[1] % 1.0, 0.0)
         coarse = make_sums(stats)
-        _kernels.summarize_gradients(store._replace(sums=coarse))
+        kernels.summarize_gradients(store._replace(sums=coarse))
         assert choose_scales(coarse) == choose_scales(make_sums(stats))
         mantissas = [int(each * 2**24) for each in np.frexp(coarse.gradient_stats[:2, 0])[0]]
         assert all("01" not in f"{mantissa:b}" for mantissa in mantissas)

@@ -14,7 +14,7 @@ from sklearn.tree import DecisionTreeClassifier, DecisionTreeRegressor
 from support.databases import run_onnx
 
 import dask_dml as dml
-from dask_dml._runtime.runtime import Runtime
+from dask_dml._call.runtime.runtime import Runtime
 from dask_dml.ensemble import RandomForestClassifier, RandomForestRegressor
 from dask_dml.ensemble import _bagging as forests
 from dask_dml.ensemble._block_state import TreeBlockState

@@ -164,9 +164,7 @@ def test_the_disclosure_is_told_once(stores):
 
 
 def test_new_stores_are_predicted_like_their_raw_rows(model, new_stores, tmp_path, monkeypatch):
-    monkeypatch.setattr(
-        "dask_dml._partitions.collections.chunking.choose_part_bytes", lambda *_: 999
-    )
+    monkeypatch.setattr("dask_dml._data.collections.chunking.choose_part_bytes", lambda *_: 999)
     dml.save(model, tmp_path / "model.zarr")
     loaded = dml.load_model(tmp_path / "model.zarr")
     new = join(new_stores)

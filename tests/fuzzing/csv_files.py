@@ -16,8 +16,8 @@ import numpy as np
 import pandas as pd
 
 from dask_dml import read_frame
-from dask_dml._partitions.values.parse_text import BOOLEANS, MISSING_MARKS
-from dask_dml._tables.readers import csv as csv_files
+from dask_dml._data.readers import csv as csv_files
+from dask_dml._data.values.parse_text import BOOLEANS, MISSING_MARKS
 
 MARKS = sorted(MISSING_MARKS)
 WORDS = [

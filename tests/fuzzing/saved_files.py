@@ -22,7 +22,7 @@ import scipy.sparse
 from sklearn.pipeline import Pipeline, make_pipeline
 
 import dask_dml as dml
-from dask_dml._storage.zarr.saved_arrays import load_arrays, save_arrays
+from dask_dml._data.zarr.saved_arrays import load_arrays, save_arrays
 from dask_dml.cluster import KMeans
 from dask_dml.decomposition import PCA
 from dask_dml.ensemble import HistGradientBoostingClassifier, RandomForestClassifier

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import scipy.stats
 
-from dask_dml._numerics.matrix.statistics import column_statistics, indicator_statistics
+from dask_dml._math.matrix.statistics import column_statistics, indicator_statistics
 from dask_dml.inspection._effects import (
     SIGNIFICANCE,
     mean_difference,

@@ -393,7 +393,7 @@ def test_block_statistics_do_not_depend_on_the_number_of_threads(frame):
 @pytest.mark.slow
 def test_workers_do_not_import_pandas():
     # Dask itself imports xarray where it is installed, and with it pandas.
-    code = "import sys; sys.modules['xarray'] = None; import dask_dml._tables.block_statistics; "
+    code = "import sys; sys.modules['xarray'] = None; import dask_dml._data.block_statistics; "
     code += "print('pandas' in sys.modules)"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == "False"

@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 import scipy.sparse
 
-from dask_dml._numerics.matrix.statistics import compute_quantiles
-from dask_dml._tables.block_statistics import RANKS, summarize
+from dask_dml._data.block_statistics import RANKS, summarize
+from dask_dml._math.matrix.statistics import compute_quantiles
 
 
 def rank_errors(X: np.ndarray, chunks: int) -> np.ndarray:

@@ -15,7 +15,7 @@ from support.tiers import soak
 from support.weak_spots import make_case, names_spot
 
 import dask_dml as dml
-from dask_dml._inputs.rows import open_rows
+from dask_dml._data.inputs.rows import open_rows
 from dask_dml.inspection._evaluation_pass import run_test_pass
 from dask_dml.inspection._party_report import analyze_at_parties
 from dask_dml.linear_model import Ridge

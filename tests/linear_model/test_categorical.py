@@ -15,12 +15,12 @@ from support.losses import reference_statistics
 from support.queries import survey_rows
 
 import dask_dml as dml
+from dask_dml._data.values.targets import TargetKind
 from dask_dml._engine.data_summary import compute_block_summary
-from dask_dml._numerics.loss.losses import LogisticLoss, MultinomialLoss
-from dask_dml._numerics.matrix.categorical import CategoricalBlock
-from dask_dml._partitions.values.targets import TargetKind
-from dask_dml._solvers.linear_sums.block_sums import block_statistics
-from dask_dml._solvers.linear_sums.request import Request
+from dask_dml._engine.solvers.linear_sums.block_sums import block_statistics
+from dask_dml._engine.solvers.linear_sums.request import Request
+from dask_dml._math.loss.losses import LogisticLoss, MultinomialLoss
+from dask_dml._math.matrix.categorical import CategoricalBlock
 from dask_dml.datasets.orders import encoded_orders
 from dask_dml.errors import CorruptChunkError, DataError, IngestError
 from dask_dml.linear_model import LogisticRegression, PoissonRegressor, Ridge

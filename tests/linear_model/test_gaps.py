@@ -14,7 +14,7 @@ from sklearn.linear_model import LinearRegression as LeastSquares
 from sklearn.model_selection import KFold, cross_val_score
 from sklearn.preprocessing import OneHotEncoder
 
-from dask_dml._numerics.matrix.categorical import CategoricalBlock
+from dask_dml._math.matrix.categorical import CategoricalBlock
 from dask_dml.linear_model import (
     ElasticNet,
     ElasticNetCV,

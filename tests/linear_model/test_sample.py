@@ -10,13 +10,13 @@ from sklearn.linear_model import LogisticRegression as SklearnLogisticRegression
 from support.queries import survey_rows
 
 import dask_dml as dml
+from dask_dml._data.values.targets import TargetKind
 from dask_dml._engine.data_summary import DataSummary, EncodeTarget
 from dask_dml._engine.executor import RoundResult
+from dask_dml._engine.solvers.linear_sums.block_sums import block_statistics
+from dask_dml._engine.solvers.protocol import EvaluationSpec
 from dask_dml._engine.sums import TreeSum
-from dask_dml._numerics.loss.losses import LogisticLoss, MultinomialLoss, SquaredLoss
-from dask_dml._partitions.values.targets import TargetKind
-from dask_dml._solvers.linear_sums.block_sums import block_statistics
-from dask_dml._solvers.protocol import EvaluationSpec
+from dask_dml._math.loss.losses import LogisticLoss, MultinomialLoss, SquaredLoss
 from dask_dml.datasets.synthetic import higgs_like, multinomial
 from dask_dml.linear_model import LogisticRegression
 from dask_dml.linear_model._fit import (

@@ -13,8 +13,8 @@ from support.models import make_data
 from support.queries import encoded_block
 
 import dask_dml as dml
+from dask_dml._data.values.targets import TargetKind
 from dask_dml._engine.data_summary import compute_block_summary
-from dask_dml._partitions.values.targets import TargetKind
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.linear_model import LogisticRegression, SGDClassifier, SGDRegressor
 from dask_dml.linear_model._objective.local_steps import LinearObjective

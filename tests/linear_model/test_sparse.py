@@ -12,7 +12,7 @@ from sklearn.base import clone
 from support.models import MODELS, make_data
 
 import dask_dml as dml
-from dask_dml._partitions.collections.chunking import BlockGrid
+from dask_dml._data.collections.chunking import BlockGrid
 from dask_dml.errors import DataError
 from dask_dml.linear_model import LogisticRegression
 
@@ -39,7 +39,7 @@ def small_blocks(monkeypatch):
     def choose(n_rows, n_columns, *_, **__):
         return BlockGrid.regular(n_rows, n_columns, 170, n_columns)
 
-    monkeypatch.setattr("dask_dml._inputs.rows.choose_grid", choose)
+    monkeypatch.setattr("dask_dml._data.inputs.rows.choose_grid", choose)
 
 
 def make_rows(target):

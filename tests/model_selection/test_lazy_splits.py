@@ -15,7 +15,7 @@ from sklearn.model_selection import KFold, StratifiedKFold, TimeSeriesSplit
 from sklearn.pipeline import make_pipeline
 
 from dask_dml import compare_models, write_dataset
-from dask_dml._partitions.collections.selection import Cells, Selection, _select_positions
+from dask_dml._data.collections.selection import Cells, Selection, _select_positions
 from dask_dml.errors import DataError, DataWarning
 from dask_dml.linear_model import LogisticRegression
 from dask_dml.model_selection import (

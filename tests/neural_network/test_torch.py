@@ -78,7 +78,7 @@ def test_loading_needs_the_function_that_builds_the_module(model, tmp_path):
 
 
 def test_sorted_rows_are_shuffled_or_else_reported(monkeypatch):
-    monkeypatch.setattr("dask_dml._inputs.rows._GRID_BYTES", 32 * 100_000)
+    monkeypatch.setattr("dask_dml._data.inputs.rows._GRID_BYTES", 32 * 100_000)
     order = np.argsort(LABELS)
     lazy = da.from_array(IMAGES[order], 360)
     for X in (IMAGES[order], lazy):

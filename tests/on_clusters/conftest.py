@@ -28,11 +28,11 @@ import dask_dml as dml
 
 # Imported before any test, since it would keep the limit that `ignored_stragglers` patches.
 import dask_dml._distributed.executor
-from dask_dml._compat.distributed import fetch_workers
+from dask_dml._data.collections.chunking import BlockGrid
 from dask_dml._distributed.load_balancer import WorkerSpeeds
 from dask_dml._distributed.worker_registry import WorkerRegistry
 from dask_dml._engine.loop import RoundEnded
-from dask_dml._partitions.collections.chunking import BlockGrid
+from dask_dml._utils.compat.distributed import fetch_workers
 from dask_dml.linear_model import LogisticRegression
 
 N_WORKERS = 2
@@ -222,13 +222,13 @@ def small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
     def choose(n_rows: int, n_columns: int, itemsize: int, **_: Any) -> BlockGrid:
         return BlockGrid.regular(n_rows, n_columns, 128, n_columns)
 
-    monkeypatch.setattr("dask_dml._inputs.rows.choose_grid", choose)
+    monkeypatch.setattr("dask_dml._data.inputs.rows.choose_grid", choose)
 
 
 @pytest.fixture
 def split(monkeypatch: pytest.MonkeyPatch) -> None:
     """Split chunks into blocks, however small they are."""
-    monkeypatch.setattr("dask_dml._partitions.collections.chunking.SMALL_BLOCK_BYTES", 1)
+    monkeypatch.setattr("dask_dml._data.collections.chunking.SMALL_BLOCK_BYTES", 1)
 
 
 class Problem:

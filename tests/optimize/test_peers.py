@@ -8,9 +8,9 @@ from support.custom import make_survival, weibull
 from support.simulation.training import SimulatedTraining
 from support.tiers import soak
 
+from dask_dml._distributed.topologies.peers.sgd import PeerDescent
 from dask_dml._engine.sgd.local_sgd import DescentProgress, LocalSGD
 from dask_dml._engine.sgd.schedule import BlockSchedule
-from dask_dml._topologies.peers.sgd import PeerDescent
 from dask_dml.core import Block
 from dask_dml.core._custom import BlockFormat
 from dask_dml.optimize import Minimizer

@@ -20,7 +20,7 @@ import pandas as pd
 from sklearn.pipeline import make_pipeline
 
 import dask_dml as dml
-from dask_dml import _kernels
+from dask_dml._math import kernels
 from dask_dml.linear_model import LogisticRegression
 from dask_dml.preprocessing import TableVectorizer
 
@@ -94,5 +94,5 @@ if __name__ == "__main__":
         check_commands(Path(folder))
     python = ".".join(map(str, sys.version_info[:2]))
     print(
-        f"dask_dml {version('dask-dml')} works on Python {python}, with {_kernels.INSTRUCTION_SET}"
+        f"dask_dml {version('dask-dml')} works on Python {python}, with {kernels.INSTRUCTION_SET}"
     )

@@ -20,10 +20,10 @@ needs_compiler = pytest.mark.skipif(not shutil.which("c++"), reason="zig would t
 @pytest.fixture
 def kernels(tmp_path):
     """Return the folder of the kernels in a project that has one of them."""
-    folder = tmp_path / "dask_dml" / "_kernels"
+    folder = tmp_path / "dask_dml" / "_math" / "kernels"
     folder.mkdir(parents=True)
     shutil.copy(ROOT / "build_kernels.py", tmp_path)
-    shutil.copy(ROOT / "dask_dml" / "_kernels" / "sources.py", folder)
+    shutil.copy(ROOT / "dask_dml" / "_math" / "kernels" / "sources.py", folder)
     (folder / "answer.h").write_text("#define ANSWER 1\n")
     (folder / "indirect.h").write_text('#include "answer.h"\n')
     (folder / "answer.cpp").write_text(
@@ -33,7 +33,7 @@ def kernels(tmp_path):
 
 
 def run(kernels, *words, **variables):
-    command = [sys.executable, kernels.parents[1] / "build_kernels.py", *words]
+    command = [sys.executable, kernels.parents[2] / "build_kernels.py", *words]
     return subprocess.run(
         command, env=os.environ | variables, capture_output=True, text=True, check=False
     )

@@ -127,8 +127,8 @@ X = np.random.default_rng(0).normal(size=(100, 2))
 for model in (LogisticRegression(), HistGradientBoostingClassifier(max_iter=1)):
     model.fit(X, X[:, 0] > 0).predict(X)
 unused = (
-    "bokeh", "zarr", "dask_dml._distributed.executor", "dask_dml._jobs.board",
-    "dask_dml._monitoring.dashboard",
+    "bokeh", "zarr", "dask_dml._distributed.executor", "dask_dml._call.jobs.board",
+    "dask_dml._call.monitoring.dashboard",
 )
 print(json.dumps([name for name in unused if name in sys.modules]))
 """
@@ -139,7 +139,7 @@ print(json.dumps([name for name in unused if name in sys.modules]))
 def test_a_dask_command_of_another_package_does_not_wait_for_ours():
     code = """
 import json, sys
-import dask.cli, dask_dml._cli
+import dask.cli, dask_dml._tools.cli
 heavy = ("dask.array", "distributed", "numpy", "pandas", "scipy", "sklearn", "zarr")
 print(json.dumps([name for name in heavy if name in sys.modules]))
 """
@@ -148,7 +148,7 @@ print(json.dumps([name for name in heavy if name in sys.modules]))
 
 def test_dask_finds_the_command():
     (entry,) = entry_points(group="dask_cli", name="dml")
-    assert entry.value == "dask_dml._cli:main"
+    assert entry.value == "dask_dml._tools.cli:main"
     command = entry.load()
     assert isinstance(command, click.Group)
     assert command.name == "dml"  # Dask registers it by its own name

@@ -23,12 +23,12 @@ from distributed import Client, LocalCluster
 from sklearn.pipeline import make_pipeline
 
 import dask_dml as dml
-from dask_dml import _kernels
-from dask_dml._numerics.loss.compiled import compiled_loss
-from dask_dml._numerics.loss.losses import LogisticLoss
-from dask_dml._partitions.blocks.cache.store import BlockStore
-from dask_dml._partitions.memory.buffer_manager import BufferManager
-from dask_dml._solvers.linear_sums.dense_sums import sum_dense_rows
+from dask_dml._data.blocks.cache.store import BlockStore
+from dask_dml._data.memory.buffer_manager import BufferManager
+from dask_dml._engine.solvers.linear_sums.dense_sums import sum_dense_rows
+from dask_dml._math import kernels
+from dask_dml._math.loss.compiled import compiled_loss
+from dask_dml._math.loss.losses import LogisticLoss
 from dask_dml.callbacks import RoundEnded
 from dask_dml.cluster import KMeans
 from dask_dml.ensemble import HistGradientBoostingClassifier, RandomForestClassifier
@@ -153,7 +153,7 @@ def main(folder):
         difference = np.abs(result - np.load(file)).max()
         n_failed += not difference <= tolerance
         print(f"  {step.__name__:28} differs by {difference:g}, allowed {tolerance:g}", flush=True)
-    print("failed" if n_failed else "passed", "with", _kernels.INSTRUCTION_SET)
+    print("failed" if n_failed else "passed", "with", kernels.INSTRUCTION_SET)
     return int(n_failed > 0)
 
 

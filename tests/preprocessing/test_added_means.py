@@ -70,8 +70,8 @@ def test_the_features_depend_on_neither_partitions_nor_the_named_kind(make, monk
     expected = TableVectorizer(for_trees=True).fit_transform(X, y)
     named = TableVectorizer(for_trees=True, encodings={"c": get_kind(X, y)})
     pd.testing.assert_frame_equal(named.fit_transform(X, y), expected)
-    monkeypatch.setattr("dask_dml._tables.encoding.summarize._BATCH_BYTES", 0)
-    monkeypatch.setattr("dask_dml._tables.encoding.words._BATCH_BYTES", 5_000)
+    monkeypatch.setattr("dask_dml._data.encoding.summarize._BATCH_BYTES", 0)
+    monkeypatch.setattr("dask_dml._data.encoding.words._BATCH_BYTES", 5_000)
     lazy = dd.from_pandas(X.assign(y=y), npartitions=3)
     features = TableVectorizer(for_trees=True).fit_transform(lazy[["c", "x"]], lazy["y"])
     np.testing.assert_allclose(features.compute(), expected, atol=1e-5)
@@ -82,7 +82,7 @@ def test_texts_that_outgrow_the_memory_still_give_their_words(monkeypatch, separ
     X, y = make_texts(separator=separator)
     vectorizer = TableVectorizer(encodings=encodings)
     expected = vectorizer.fit_transform(X, y)
-    monkeypatch.setattr("dask_dml._tables.encoding.summaries.CATEGORY_BUDGET_BYTES", 100_000)
+    monkeypatch.setattr("dask_dml._data.encoding.summaries.CATEGORY_BUDGET_BYTES", 100_000)
     np.testing.assert_allclose(vectorizer.fit_transform(X, y), expected, atol=1e-5)
 
 

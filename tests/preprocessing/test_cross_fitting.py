@@ -11,9 +11,9 @@ import sklearn.preprocessing
 from sklearn.base import BaseEstimator, clone
 from sklearn.pipeline import make_pipeline, make_union
 
-from dask_dml._numerics.matrix.operations import as_dense
-from dask_dml._partitions.collections.conversion import compute_columns
-from dask_dml._tables.encoding import credibility
+from dask_dml._data.collections.conversion import compute_columns
+from dask_dml._data.encoding import credibility
+from dask_dml._math.matrix.operations import as_dense
 from dask_dml.compose import make_column_transformer
 from dask_dml.errors import IncompatibleError
 from dask_dml.impute import SimpleImputer

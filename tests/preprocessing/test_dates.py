@@ -82,7 +82,7 @@ def test_the_interval_between_two_dates_counts_after_the_cut_off(cut_off, tmp_pa
 
 
 def test_the_period_of_text_covers_rows_that_are_not_sampled(monkeypatch):
-    monkeypatch.setattr("dask_dml._tables.encoding.summaries._MAX_SAMPLE_ROWS", 50)
+    monkeypatch.setattr("dask_dml._data.encoding.summaries._MAX_SAMPLE_ROWS", 50)
     table = daily("2021-01-01", "2021-07-01", n_rows=5)
     text = dd.from_pandas(table.assign(day=table["day"].dt.strftime("%d.%m.%Y")), npartitions=3)
     assert "2021-01-01 to 2021-07-01" in TableVectorizer().fit(text).describe()["reason"]["day"]
@@ -114,7 +114,7 @@ def test_growth_beneath_strong_seasons_goes_on_after_15_months():
 
 
 def test_a_short_trend_is_saved_and_levels_off(tmp_path, monkeypatch):
-    monkeypatch.setattr("dask_dml._tables.encoding.summarize._BATCH_BYTES", 1)
+    monkeypatch.setattr("dask_dml._data.encoding.summarize._BATCH_BYTES", 1)
     table, sales = growing(100)
     frame = dd.from_pandas(table.assign(sales=sales), npartitions=3)
     dml.save(

@@ -15,7 +15,7 @@ from sklearn.utils.estimator_checks import parametrize_with_checks
 from support.tables import assert_same_fit, count_reads, make_visits
 
 from dask_dml import preprocessing
-from dask_dml._numerics.matrix.categorical import CategoricalBlock
+from dask_dml._math.matrix.categorical import CategoricalBlock
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.linear_model import LogisticRegression
 from dask_dml.preprocessing import OneHotEncoder, OrdinalEncoder, SplineTransformer, StandardScaler

@@ -13,9 +13,9 @@ from support.clicks import make_clicks
 from support.tables import count_reads
 
 import dask_dml as dml
-from dask_dml._partitions.values import dtypes
-from dask_dml._tables.encoding import high_cardinality, summaries, summarize
-from dask_dml._tables.encoding.credibility import Credibility
+from dask_dml._data.encoding import high_cardinality, summaries, summarize
+from dask_dml._data.encoding.credibility import Credibility
+from dask_dml._data.values import dtypes
 from dask_dml.ensemble import HistGradientBoostingClassifier, HistGradientBoostingRegressor
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.linear_model import LogisticRegression, Ridge

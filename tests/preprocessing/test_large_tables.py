@@ -18,7 +18,7 @@ from dask.callbacks import Callback
 from sklearn.base import clone
 from sklearn.pipeline import make_pipeline
 
-from dask_dml._tables.encoding import summaries
+from dask_dml._data.encoding import summaries
 from dask_dml.impute import SimpleImputer
 from dask_dml.preprocessing import (
     MinMaxScaler,

@@ -8,8 +8,8 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from dask_dml._tables.encoding import category_codes
-from dask_dml._tables.encoding.category_codes import FrameCategories
+from dask_dml._data.encoding import category_codes
+from dask_dml._data.encoding.category_codes import FrameCategories
 from dask_dml.feature_extraction.text import CountVectorizer
 from dask_dml.preprocessing import Categorizer, LabelEncoder
 

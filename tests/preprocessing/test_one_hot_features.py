@@ -14,9 +14,9 @@ from sklearn.pipeline import make_pipeline
 from zarr.storage import MemoryStore
 
 import dask_dml as dml
-from dask_dml._numerics.matrix.categorical import CategoricalBlock
-from dask_dml._numerics.matrix.operations import as_dense
-from dask_dml._partitions.collections.conversion import lazy_arrays
+from dask_dml._data.collections.conversion import lazy_arrays
+from dask_dml._math.matrix.categorical import CategoricalBlock
+from dask_dml._math.matrix.operations import as_dense
 from dask_dml._utils.worker_memory import MemoryBudget
 from dask_dml.compose import make_column_transformer
 from dask_dml.errors import IncompatibleError

@@ -20,7 +20,7 @@ from sklearn.preprocessing import OneHotEncoder, StandardScaler
 from sklearn.utils.estimator_checks import parametrize_with_checks
 
 import dask_dml as dml
-from dask_dml._numerics.matrix.categorical import CategoricalBlock
+from dask_dml._math.matrix.categorical import CategoricalBlock
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.linear_model import LinearRegression, LogisticRegression
 from dask_dml.preprocessing import TableVectorizer
@@ -600,7 +600,7 @@ def test_free_text_among_stock_phrases_is_hashed_or_named_by_a_warning(n_stock):
 
 
 def test_unparsable_values_are_reported_even_if_their_column_gets_no_indicator(monkeypatch):
-    monkeypatch.setattr("dask_dml._tables.encoding.select_encoder._MAX_MISSING_INDICATORS", 0)
+    monkeypatch.setattr("dask_dml._data.encoding.select_encoder._MAX_MISSING_INDICATORS", 0)
     prices = [f"{price:.2f}" for price in np.random.default_rng(0).normal(50, 5, N)]
     table = pd.DataFrame({"price": [*prices, None, *["on request"] * 40]})
     with pytest.warns(UserWarning, match="on request"):

@@ -15,9 +15,9 @@ from sklearn.utils.estimator_checks import parametrize_with_checks
 from support.tables import assert_same_fit, count_reads, make_visits
 
 import dask_dml as dml
-from dask_dml._partitions.collections.conversion import lazy_arrays, unwrap_array
-from dask_dml._tables.encoding import summaries
-from dask_dml._tables.encoding.target_sums import group_rows
+from dask_dml._data.collections.conversion import lazy_arrays, unwrap_array
+from dask_dml._data.encoding import summaries
+from dask_dml._data.encoding.target_sums import group_rows
 from dask_dml.compose import make_column_transformer
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.linear_model import LogisticRegression

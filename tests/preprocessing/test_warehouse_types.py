@@ -79,7 +79,7 @@ def test_the_check_of_an_export_exposes_a_mistake_of_our_reader(prices, monkeypa
     model = make_pipeline(TableVectorizer(), Ridge()).fit(dml.read_frame(prices), [0, 5, 1] * 20)
     dml.export(model, prices.with_name(name), check=prices, **options)
     monkeypatch.setattr(
-        "dask_dml._tables.readers.parquet._cast_column",
+        "dask_dml._data.readers.parquet._cast_column",
         lambda values, field, file: pa.array(ROUNDED["price"][: len(values)]),
     )
     with pytest.raises(IncompatibleError, match="differs from predict"):
@@ -169,7 +169,7 @@ def test_a_deeply_nested_cell_takes_little_memory():
 
 @pytest.mark.slow
 def test_an_export_is_checked_once_on_a_row_group_in_pieces(tmp_path, monkeypatch):
-    monkeypatch.setattr("dask_dml._partitions.collections.file_parts.PART_BYTES", 1_000)
+    monkeypatch.setattr("dask_dml._data.collections.file_parts.PART_BYTES", 1_000)
     table = pd.DataFrame({"size": np.arange(900.0)})
     table.to_parquet(tmp_path / "a.parquet")
     assert dml.read_frame(tmp_path / "a.parquet").npartitions > 1

@@ -238,7 +238,7 @@ def test_no_parquet_file_changes_how_the_others_are_read(tmp_path):
 
 
 def test_each_row_of_a_csv_file_counts_once(tmp_path, monkeypatch):
-    monkeypatch.setattr("dask_dml._tables.readers.csv.PART_BYTES", 1000)
+    monkeypatch.setattr("dask_dml._data.readers.csv.PART_BYTES", 1000)
     notes = pd.DataFrame({"y": [1, 2] * 50, "note": "a\n1,b\n" * 10})
     notes.to_csv(tmp_path / "a.csv", index=False)
     assert count_classes([tmp_path / "a.csv", tmp_path / "*.csv"], tmp_path / "ledger") == [50, 50]

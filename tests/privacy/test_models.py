@@ -16,7 +16,7 @@ from support.patients import SCHEMA, make_patients, open_table, seeded_noise
 
 import dask_dml as dml
 from dask_dml import privacy
-from dask_dml._cli import main
+from dask_dml._tools.cli import main
 from dask_dml.errors import DataError, StoreFormatError
 
 TRAIN = make_patients(20_000)

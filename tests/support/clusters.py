@@ -12,7 +12,7 @@ import dask
 from distributed import Nanny, Scheduler, SpecCluster
 from distributed.utils import get_mp_context
 
-from dask_dml._compat.distributed import fetch_workers
+from dask_dml._utils.compat.distributed import fetch_workers
 
 DEADLINE_S = 60.0
 

@@ -8,7 +8,7 @@ import sys
 
 from click.testing import CliRunner
 
-from dask_dml._cli import main
+from dask_dml._tools.cli import main
 
 # Every model imports scikit-learn.
 MODEL_LIBRARIES = {"sklearn", "torch"}

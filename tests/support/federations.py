@@ -14,7 +14,7 @@ import pandas as pd
 from scipy import sparse
 
 import dask_dml as dml
-from dask_dml._partitions.collections.indexing import locate_rows
+from dask_dml._data.collections.indexing import locate_rows
 from support.leaks import TARGET_PARTY, Marks, mark_runs, mark_values
 from support.tripwire import FEATURES
 

@@ -12,9 +12,9 @@ import google_crc32c
 import numpy as np
 import zarr
 
-from dask_dml._storage.zarr.chunks import write_arrays
-from dask_dml._storage.zarr.locations import resolve_location
-from dask_dml._storage.zarr.store import read_manifest, write_manifest
+from dask_dml._data.zarr.chunks import write_arrays
+from dask_dml._data.zarr.locations import resolve_location
+from dask_dml._data.zarr.store import read_manifest, write_manifest
 
 
 def zip_folder(folder, replaced=None, method=zipfile.ZIP_DEFLATED):

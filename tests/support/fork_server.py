@@ -11,9 +11,9 @@ from distributed.versions import get_versions
 MODULES = [
     "dask_dml._distributed.executor",
     "dask_dml._faults.worker_plugins",
-    "dask_dml._jobs.driver",
-    "dask_dml._jobs.output",
-    "dask_dml._storage.parties.join",
+    "dask_dml._call.jobs.driver",
+    "dask_dml._call.jobs.output",
+    "dask_dml._data.parties.join",
     "dask_dml.ensemble._hist_gradient_boosting",
     "dask_dml.linear_model._least_squares",
     "dask_dml.linear_model._logistic",

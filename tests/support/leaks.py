@@ -19,7 +19,7 @@ import numpy as np
 from distributed import Nanny, Status
 from distributed.utils import get_mp_context
 
-from dask_dml._compat.distributed import cancel_keys
+from dask_dml._utils.compat.distributed import cancel_keys
 from support.clusters import wait_until
 from support.spies import ANY_WORKER, CHUNK, Spy, run_watched_command, spill_everything
 

@@ -8,9 +8,10 @@ import numpy as np
 from scipy.special import xlogy
 
 from dask_dml._engine.data_summary import EncodedBlock
-from dask_dml._kernels import MAX_RAW_PREDICTION
-from dask_dml._numerics.loss.compiled import make_loss_evaluator
-from dask_dml._numerics.loss.losses import (
+from dask_dml._engine.solvers.linear_sums.block_sums import sum_by_blas
+from dask_dml._math.kernels import MAX_RAW_PREDICTION
+from dask_dml._math.loss.compiled import make_loss_evaluator
+from dask_dml._math.loss.losses import (
     GammaLoss,
     HuberLoss,
     LogisticLoss,
@@ -22,7 +23,6 @@ from dask_dml._numerics.loss.losses import (
     SquaredLoss,
     TweedieLoss,
 )
-from dask_dml._solvers.linear_sums.block_sums import sum_by_blas
 
 
 def evaluate(loss, scores, target, order):

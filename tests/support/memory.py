@@ -4,8 +4,8 @@ from unittest import mock
 
 from distributed import WorkerPlugin
 
-from dask_dml._partitions.blocks.cache.store import Buffer
-from dask_dml._partitions.memory.buffer_manager import BufferManager, get_buffer_manager
+from dask_dml._data.blocks.cache.store import Buffer
+from dask_dml._data.memory.buffer_manager import BufferManager, get_buffer_manager
 
 
 def leave_room(room_bytes=-1):

@@ -5,7 +5,7 @@ from dataclasses import replace
 from zarr.storage import MemoryStore
 
 import dask_dml as dml
-from dask_dml._storage.zarr.store import write_manifest
+from dask_dml._data.zarr.store import write_manifest
 
 _OF_WRITING = ("layout", "chunks", "overwrite")
 

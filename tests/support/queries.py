@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dask_dml._engine.data_summary import TARGET, EncodedTarget
 from dask_dml._engine.query import Block
-from dask_dml._solvers.linear_sums.summary import LinearDataSummaryQuery
+from dask_dml._engine.solvers.linear_sums.summary import LinearDataSummaryQuery
 
 
 def encoded_block(X, target, weight=None, held_out=None, number=0):

@@ -6,12 +6,12 @@ from dataclasses import replace
 
 import numpy as np
 
+from dask_dml._data.values.targets import TargetKind
 from dask_dml._engine.data_summary import compute_block_summary
 from dask_dml._engine.solver import _record_types
-from dask_dml._numerics.loss.losses import LogisticLoss, MultinomialLoss, PoissonLoss, SquaredLoss
-from dask_dml._partitions.values.targets import TargetKind
-from dask_dml._solvers.linear_sums.block_sums import block_statistics
-from dask_dml._solvers.protocol import EvaluationSpec
+from dask_dml._engine.solvers.linear_sums.block_sums import block_statistics
+from dask_dml._engine.solvers.protocol import EvaluationSpec
+from dask_dml._math.loss.losses import LogisticLoss, MultinomialLoss, PoissonLoss, SquaredLoss
 from dask_dml._utils.serialization import Encoded, decode, encode, from_bytes, to_bytes
 from dask_dml.linear_model._minimization.builders import build_goal
 from dask_dml.linear_model._objective.penalties import L2Penalty

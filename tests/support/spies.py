@@ -20,7 +20,7 @@ import cloudpickle
 import numpy as np
 from distributed import Client, Worker, WorkerPlugin
 
-from dask_dml._partitions.memory.buffer_manager import get_buffer_manager
+from dask_dml._data.memory.buffer_manager import get_buffer_manager
 from support.commands import call
 from support.memory import leave_room
 

@@ -13,12 +13,12 @@ from typing import Any
 
 from nacl.public import PrivateKey
 
-from dask_dml._runtime.study import running_at
-from dask_dml._storage.zarr.dataset import open_party_dataset
-from dask_dml._study.exit import Exit
-from dask_dml._study.link import Link
-from dask_dml._study.policy import PERMISSIONS, Policy
-from dask_dml._study.site import Site
+from dask_dml._call.runtime.study import running_at
+from dask_dml._data.zarr.dataset import open_party_dataset
+from dask_dml._tools.study.exit import Exit
+from dask_dml._tools.study.link import Link
+from dask_dml._tools.study.policy import PERMISSIONS, Policy
+from dask_dml._tools.study.site import Site
 from dask_dml._transport.nats_broker import LocalBroker
 from dask_dml.errors import TransportError
 from support.clinics import SITES

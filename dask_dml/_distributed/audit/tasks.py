@@ -12,14 +12,14 @@ from typing import Any, NamedTuple
 
 from distributed import Future
 
-from dask_dml._compat.stdlib import wait
+from dask_dml._data.blocks.block_source import BlockLoader
 from dask_dml._distributed.block_table import BlockTable
 from dask_dml._distributed.context import ClusterContext
 from dask_dml._distributed.fetch import Outcome, start_fetch
 from dask_dml._engine.audit.auditor import DRIVER, RerunFunction, RerunRequest
 from dask_dml._engine.audit.rerun import Computation, Rerun
 from dask_dml._faults.client import require_connection
-from dask_dml._partitions.blocks.block_source import BlockLoader
+from dask_dml._utils.compat.stdlib import wait
 from dask_dml._utils.stopwatch import Stopwatch
 
 logger = logging.getLogger(__name__)

@@ -6,5 +6,5 @@
 4. If the checksums differ, several workers rerun it, and the majority decides (`verdict`).
 
 `AuditedExecutor` in `dask_dml._distributed.audit` does all this around another executor. What the
-fit does about a faulty worker is up to `dask_dml._runtime.restart`.
+fit does about a faulty worker is up to `dask_dml._call.runtime.restart`.
 """

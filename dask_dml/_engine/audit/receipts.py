@@ -13,7 +13,7 @@ from dask_dml._engine.audit.answers import compute_digest
 from dask_dml._engine.flatten import flatten, is_finite
 from dask_dml._engine.query import A, Block, Query, QueryWrapper, ShardResult, of_inner
 from dask_dml._engine.sums import Payload, TreeSum, add_all
-from dask_dml._numerics.environment import identify_kernels
+from dask_dml._math.environment import identify_kernels
 from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml.errors import FitError
 

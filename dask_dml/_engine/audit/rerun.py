@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from dask_dml._data.blocks.block_source import BlockLoader, RawBlock, read_ahead
 from dask_dml._engine.audit.answers import (
     Arrays,
     estimate_tolerances,
@@ -26,7 +27,6 @@ from dask_dml._engine.audit.receipts import (
 )
 from dask_dml._engine.flatten import flatten
 from dask_dml._engine.query import Block, Query, Step
-from dask_dml._partitions.blocks.block_source import BlockLoader, RawBlock, read_ahead
 from dask_dml._utils.stopwatch import Stopwatch
 
 # After this many seconds, a worker repeats a computation no more than `_MIN_REPEATS` times.

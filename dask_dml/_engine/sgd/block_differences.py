@@ -13,12 +13,12 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from dask_dml._data.values.names import select_names
 from dask_dml._engine.data_summary import DataSummary, aligned_weight
 from dask_dml._engine.query import Block, Query
 from dask_dml._engine.sums import SumRecord
 from dask_dml._engine.working_set import select_used_columns
-from dask_dml._numerics.matrix.statistics import compute_moments
-from dask_dml._partitions.values.names import select_names
+from dask_dml._math.matrix.statistics import compute_moments
 from dask_dml._utils.typing import Array
 
 # Blocks differ in a quantity if this fraction of its variance, beyond chance, lies between them.

@@ -19,7 +19,7 @@ from dask_dml._engine.query import Block, Query
 from dask_dml._engine.sgd.schedule import BlockSchedule, Part
 from dask_dml._engine.solver import NotFiniteError, Solver, State, check_convergence
 from dask_dml._engine.sums import SumRecord
-from dask_dml._numerics.matrix.keyed import KeyedValues, Keys
+from dask_dml._math.matrix.keyed import KeyedValues, Keys
 from dask_dml._utils.typing import Array
 
 # When the objective stalls, the "adaptive" schedule divides the step size by `_ADAPTIVE_FACTOR`,

@@ -14,10 +14,10 @@ import dask
 from dask.utils import parse_timedelta
 from distributed import Scheduler
 
-from dask_dml._compat.distributed import TaskState, WorkerState
 from dask_dml._faults.recovery.graphs import list_unfinished
 from dask_dml._faults.shortage import OPEN_THE_PORT, Shortage
 from dask_dml._faults.worker_plugins import Helpers
+from dask_dml._utils.compat.distributed import TaskState, WorkerState
 
 # The worker that connects, or None for the scheduler, and the worker that it connects to.
 Connection = tuple[WorkerState | None, WorkerState]

@@ -15,8 +15,13 @@ from dask.typing import Key
 from dask.utils import key_split
 from distributed import KilledWorker, Scheduler
 
-from dask_dml._compat.distributed import TaskState, WorkerState, monotonic
-from dask_dml._compat.scheduler import (
+from dask_dml._faults.policy import FaultPolicy
+from dask_dml._faults.recovery.quarantine import Quarantine
+from dask_dml._faults.shortage import Shortage
+from dask_dml._faults.task_keys import attempt_of, is_fit_task, is_supervised
+from dask_dml._faults.worker_demand import UNAVAILABLE_RESOURCE
+from dask_dml._utils.compat.distributed import TaskState, WorkerState, monotonic
+from dask_dml._utils.compat.scheduler import (
     abandoning_results,
     fail_task,
     is_shuffling,
@@ -26,12 +31,7 @@ from dask_dml._compat.scheduler import (
     set_death_count,
     set_resources,
 )
-from dask_dml._faults.policy import FaultPolicy
-from dask_dml._faults.recovery.quarantine import Quarantine
-from dask_dml._faults.shortage import Shortage
-from dask_dml._faults.task_keys import attempt_of, is_fit_task, is_supervised
-from dask_dml._faults.worker_demand import UNAVAILABLE_RESOURCE
-from dask_dml._html.formats import format_count
+from dask_dml._utils.html.formats import format_count
 from dask_dml._utils.worker_memory import explain_small_workers
 from dask_dml.errors import ClusterError
 

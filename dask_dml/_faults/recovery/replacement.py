@@ -11,12 +11,12 @@ from dataclasses import dataclass
 
 from distributed import Scheduler
 
-from dask_dml._compat.scheduler import disconnecting_worker
 from dask_dml._faults.detection.failure_detector import TICK_S
 from dask_dml._faults.fault_feed import FaultFeed
 from dask_dml._faults.recovery.graphs import GraphRecovery
 from dask_dml._faults.watched_workers import WatchedWorkers
 from dask_dml._faults.worker_plugins import Helpers
+from dask_dml._utils.compat.scheduler import disconnecting_worker
 
 logger = logging.getLogger(__name__)
 

@@ -14,8 +14,8 @@ from distributed.active_memory_manager import (
     SuggestionGenerator,
 )
 
-from dask_dml._compat.distributed import WorkerState
-from dask_dml._compat.scheduler import replace_reduce_replicas, restore_reduce_replicas
+from dask_dml._utils.compat.distributed import WorkerState
+from dask_dml._utils.compat.scheduler import replace_reduce_replicas, restore_reduce_replicas
 
 
 class _ReplicaRequest(NamedTuple):

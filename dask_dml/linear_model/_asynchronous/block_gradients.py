@@ -7,14 +7,14 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from dask_dml._distributed.topologies.membership import OnBlock, Program
 from dask_dml._engine.data_summary import TARGET, EncodedBlock, EncodedQuery
 from dask_dml._engine.query import Block, ShardResult
+from dask_dml._engine.solvers.linear_sums.block_sums import Statistics, block_statistics
+from dask_dml._engine.solvers.linear_sums.request import Request
+from dask_dml._engine.solvers.protocol import Evaluation, EvaluationSpec
 from dask_dml._engine.sums import Collected
 from dask_dml._engine.working_set import select_used_columns
-from dask_dml._solvers.linear_sums.block_sums import Statistics, block_statistics
-from dask_dml._solvers.linear_sums.request import Request
-from dask_dml._solvers.protocol import Evaluation, EvaluationSpec
-from dask_dml._topologies.membership import OnBlock, Program
 from dask_dml._utils.typing import Array
 from dask_dml.errors import FitError
 from dask_dml.linear_model._objective.problem import Problem

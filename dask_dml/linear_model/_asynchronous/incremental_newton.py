@@ -19,9 +19,19 @@ from zlib import crc32
 import numpy as np
 import scipy.linalg
 
-from dask_dml._solvers.protocol import EvaluationSpec
-from dask_dml._topologies.membership import PAUSED, OnBlock, Program, Registration, Responder
-from dask_dml._topologies.parameter_server.server import ServerClient, ServerHost, ServerState
+from dask_dml._distributed.topologies.membership import (
+    PAUSED,
+    OnBlock,
+    Program,
+    Registration,
+    Responder,
+)
+from dask_dml._distributed.topologies.parameter_server.server import (
+    ServerClient,
+    ServerHost,
+    ServerState,
+)
+from dask_dml._engine.solvers.protocol import EvaluationSpec
 from dask_dml._transport.message import Message
 from dask_dml._transport.progress import SweepLog
 from dask_dml._utils.typing import Array

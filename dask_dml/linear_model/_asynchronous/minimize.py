@@ -12,17 +12,17 @@ from typing import Any, cast
 
 import numpy as np
 
+from dask_dml._distributed.topologies.fit import fit_asynchronously
+from dask_dml._distributed.topologies.membership import PAUSED, Trainer
+from dask_dml._distributed.topologies.rounds import Rounds
+from dask_dml._distributed.topologies.topology import TrainingPlan
 from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.executor import Executor, RoundResult
 from dask_dml._engine.loop import Callback, FitEnded, FitStarted, RunSpec, combine_callbacks
 from dask_dml._engine.solver import BIASED, check_convergence
-from dask_dml._numerics.blas import single_threaded_blas
-from dask_dml._solvers.newton import Newton
-from dask_dml._solvers.protocol import EvaluationSpec, Optimizer
-from dask_dml._topologies.fit import fit_asynchronously
-from dask_dml._topologies.membership import PAUSED, Trainer
-from dask_dml._topologies.rounds import Rounds
-from dask_dml._topologies.topology import TrainingPlan
+from dask_dml._engine.solvers.newton import Newton
+from dask_dml._engine.solvers.protocol import EvaluationSpec, Optimizer
+from dask_dml._math.blas import single_threaded_blas
 from dask_dml._utils.typing import Array
 from dask_dml.errors import IncompatibleError
 from dask_dml.linear_model._asynchronous.block_gradients import StartingGradientsQuery

@@ -19,9 +19,9 @@ from typing import NamedTuple
 import numpy as np
 import scipy.linalg
 
-from dask_dml._topologies.membership import Program, Registration, Responder
-from dask_dml._topologies.peers.gossip import Exchange, Gossip, run_gossip
-from dask_dml._topologies.topology import Grouping, Mixing, count_mixings, diameter
+from dask_dml._distributed.topologies.membership import Program, Registration, Responder
+from dask_dml._distributed.topologies.peers.gossip import Exchange, Gossip, run_gossip
+from dask_dml._distributed.topologies.topology import Grouping, Mixing, count_mixings, diameter
 from dask_dml._transport.message import Message
 from dask_dml._transport.rendezvous import Peer
 from dask_dml._utils.typing import Array

@@ -13,13 +13,13 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from dask_dml._engine.solver import CONVERGED, ILL_CONDITIONED, MAX_ITER
-from dask_dml._solvers.chain import OptimizerChain
-from dask_dml._solvers.gap_certificate import GapCertificate
-from dask_dml._solvers.gradient_descent import GradientDescent
-from dask_dml._solvers.lbfgs import LBFGS, BlockNewton
-from dask_dml._solvers.newton import Newton, SampleNewton
-from dask_dml._solvers.protocol import Goal, Optimizer, subsample_tolerance
-from dask_dml._solvers.proximal_lbfgs import ProximalLBFGS
+from dask_dml._engine.solvers.chain import OptimizerChain
+from dask_dml._engine.solvers.gap_certificate import GapCertificate
+from dask_dml._engine.solvers.gradient_descent import GradientDescent
+from dask_dml._engine.solvers.lbfgs import LBFGS, BlockNewton
+from dask_dml._engine.solvers.newton import Newton, SampleNewton
+from dask_dml._engine.solvers.protocol import Goal, Optimizer, subsample_tolerance
+from dask_dml._engine.solvers.proximal_lbfgs import ProximalLBFGS
 from dask_dml._utils.typing import Array
 from dask_dml.linear_model._minimization.builders import build_goal, build_proximal_newton
 from dask_dml.linear_model._minimization.subsampled import SubsampledNewton, growing_fractions

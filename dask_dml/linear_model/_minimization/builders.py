@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import numpy as np
 
-from dask_dml._solvers.protocol import (
+from dask_dml._engine.solvers.protocol import (
     Goal,
 )
-from dask_dml._solvers.proximal_newton import ProximalNewton
+from dask_dml._engine.solvers.proximal_newton import ProximalNewton
 from dask_dml.linear_model._objective.problem import Problem
 
 # With up to this many coefficients per output, a full Hessian costs little more than a gradient.

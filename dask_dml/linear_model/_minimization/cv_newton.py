@@ -22,11 +22,11 @@ from numpy.typing import NDArray
 
 from dask_dml._engine.query import Query, Step
 from dask_dml._engine.solver import MAX_ITER, Solver, State, check_convergence
-from dask_dml._solvers.gap import newton_direction, relative_gap
-from dask_dml._solvers.l1_quadratic import l1_change, minimize_model
-from dask_dml._solvers.linear_sums.block_sums import Statistics
-from dask_dml._solvers.linear_sums.request import Request
-from dask_dml._solvers.protocol import Evaluation, is_negligible
+from dask_dml._engine.solvers.gap import newton_direction, relative_gap
+from dask_dml._engine.solvers.l1_quadratic import l1_change, minimize_model
+from dask_dml._engine.solvers.linear_sums.block_sums import Statistics
+from dask_dml._engine.solvers.linear_sums.request import Request
+from dask_dml._engine.solvers.protocol import Evaluation, is_negligible
 from dask_dml._utils.typing import Array
 from dask_dml.errors import FitError
 from dask_dml.linear_model._objective.folds import (

@@ -13,18 +13,18 @@ from dask_dml._engine.data_summary import TARGET, DataSummary, EncodedBlock
 from dask_dml._engine.executor import Executor, RoundResult
 from dask_dml._engine.loop import join_results
 from dask_dml._engine.query import Block, Query
-from dask_dml._engine.working_set import get_working_set
-from dask_dml._numerics.loss.losses import Loss
-from dask_dml._numerics.matrix.keyed import KeyedValues
-from dask_dml._solvers.linear_sums.block_sums import Statistics, sum_block
-from dask_dml._solvers.linear_sums.column_blocks import (
+from dask_dml._engine.solvers.linear_sums.block_sums import Statistics, sum_block
+from dask_dml._engine.solvers.linear_sums.column_blocks import (
     HessianPhases,
     PhaseQuery,
     PreconditionedPhases,
     factor_hessian,
 )
-from dask_dml._solvers.linear_sums.request import Request
-from dask_dml._solvers.linear_sums.spec import Preconditioner, SumSpec
+from dask_dml._engine.solvers.linear_sums.request import Request
+from dask_dml._engine.solvers.linear_sums.spec import Preconditioner, SumSpec
+from dask_dml._engine.working_set import get_working_set
+from dask_dml._math.loss.losses import Loss
+from dask_dml._math.matrix.keyed import KeyedValues
 from dask_dml._utils.typing import Array
 from dask_dml.errors import PreconditionerLostError
 

@@ -7,9 +7,15 @@ from typing import cast
 
 import numpy as np
 
-from dask_dml._solvers.gap import newton_step, relative_gap
-from dask_dml._solvers.line_search import LineState, backtrack
-from dask_dml._solvers.protocol import Evaluation, EvaluationSpec, Goal, Optimizer, is_negligible
+from dask_dml._engine.solvers.gap import newton_step, relative_gap
+from dask_dml._engine.solvers.line_search import LineState, backtrack
+from dask_dml._engine.solvers.protocol import (
+    Evaluation,
+    EvaluationSpec,
+    Goal,
+    Optimizer,
+    is_negligible,
+)
 from dask_dml._utils.typing import Array
 
 NO_SCALE = "the scale falls to zero: too many rows lie exactly on one plane"

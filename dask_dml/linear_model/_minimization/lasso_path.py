@@ -8,8 +8,8 @@ from typing import NamedTuple, Self
 import numpy as np
 from numpy.typing import NDArray
 
-from dask_dml._solvers.l1_quadratic import minimize_model
-from dask_dml._solvers.linear_sums.block_sums import Statistics
+from dask_dml._engine.solvers.l1_quadratic import minimize_model
+from dask_dml._engine.solvers.linear_sums.block_sums import Statistics
 from dask_dml._utils.typing import Array
 
 # If the largest alpha of a path is below this value, scikit-learn uses this value for all alphas.

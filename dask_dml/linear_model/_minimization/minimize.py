@@ -20,8 +20,8 @@ from dask_dml._engine.solver import (
     Solver,
     State,
 )
-from dask_dml._solvers.linear_sums.block_sums import Statistics
-from dask_dml._solvers.protocol import Evaluation, Optimizer, OptimizerState
+from dask_dml._engine.solvers.linear_sums.block_sums import Statistics
+from dask_dml._engine.solvers.protocol import Evaluation, Optimizer, OptimizerState
 from dask_dml._utils.typing import Array
 from dask_dml.errors import FitError
 from dask_dml.linear_model._objective.likelihood import (

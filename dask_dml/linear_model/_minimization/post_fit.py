@@ -10,6 +10,7 @@ import numpy as np
 import scipy.linalg
 from scipy.special import xlogy
 
+from dask_dml._data.values.names import select_names
 from dask_dml._engine.executor import Executor
 from dask_dml._engine.solver import (
     CONVERGED,
@@ -17,11 +18,10 @@ from dask_dml._engine.solver import (
     VANISHED,
     check_convergence,
 )
-from dask_dml._numerics.blas import single_threaded_blas
-from dask_dml._partitions.values.names import select_names
-from dask_dml._solvers.gap import certify_newton_step, nearly_collinear, null_directions
-from dask_dml._solvers.linear_sums.block_sums import Statistics
-from dask_dml._solvers.protocol import Evaluation, EvaluationSpec, Goal, OptimizerState
+from dask_dml._engine.solvers.gap import certify_newton_step, nearly_collinear, null_directions
+from dask_dml._engine.solvers.linear_sums.block_sums import Statistics
+from dask_dml._engine.solvers.protocol import Evaluation, EvaluationSpec, Goal, OptimizerState
+from dask_dml._math.blas import single_threaded_blas
 from dask_dml._utils.objects import list_few
 from dask_dml._utils.typing import Array
 from dask_dml.linear_model._minimization.builders import build_goal

@@ -9,10 +9,16 @@ import numpy as np
 import scipy.linalg
 
 from dask_dml._engine.solver import STALLED
-from dask_dml._solvers.gap import relative_gap
-from dask_dml._solvers.l1_quadratic import l1_change, least_subgradient, minimize_model
-from dask_dml._solvers.line_search import LineState, backtrack
-from dask_dml._solvers.protocol import Evaluation, EvaluationSpec, Goal, Optimizer, is_negligible
+from dask_dml._engine.solvers.gap import relative_gap
+from dask_dml._engine.solvers.l1_quadratic import l1_change, least_subgradient, minimize_model
+from dask_dml._engine.solvers.line_search import LineState, backtrack
+from dask_dml._engine.solvers.protocol import (
+    Evaluation,
+    EvaluationSpec,
+    Goal,
+    Optimizer,
+    is_negligible,
+)
 from dask_dml._utils.typing import Array
 
 # Each stage multiplies the smoothing width of the quantile loss by a factor in this range.

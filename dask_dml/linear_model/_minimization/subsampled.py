@@ -16,15 +16,14 @@ import numpy as np
 import scipy.linalg
 
 from dask_dml._engine.solver import STALLED, check_convergence
-from dask_dml._numerics.matrix.sampling import lower_bound_factor
-from dask_dml._solvers.gap import (
+from dask_dml._engine.solvers.gap import (
     certify_newton_step,
     estimate_least_eigenvalue,
     gradient_gap,
     lower_bound_gap,
 )
-from dask_dml._solvers.line_search import backtrack, full_step
-from dask_dml._solvers.protocol import (
+from dask_dml._engine.solvers.line_search import backtrack, full_step
+from dask_dml._engine.solvers.protocol import (
     Evaluation,
     EvaluationSpec,
     Goal,
@@ -32,7 +31,8 @@ from dask_dml._solvers.protocol import (
     Optimizer,
     is_negligible,
 )
-from dask_dml._solvers.quasi_newton import QuasiNewtonState
+from dask_dml._engine.solvers.quasi_newton import QuasiNewtonState
+from dask_dml._math.matrix.sampling import lower_bound_factor
 from dask_dml._utils.typing import Array
 
 # Costs are measured in gradient passes over all rows. For a model with one output and q

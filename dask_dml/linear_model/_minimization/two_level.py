@@ -20,16 +20,16 @@ from numpy.typing import NDArray
 
 from dask_dml._engine.data_summary import EncodedBlock, EncodedQuery
 from dask_dml._engine.executor import Executor
-from dask_dml._numerics.blas import single_threaded_blas
-from dask_dml._numerics.loss.losses import SquaredLoss
-from dask_dml._numerics.matrix.categorical import NO_COLUMN
-from dask_dml._numerics.matrix.column_groups import (
+from dask_dml._engine.solvers.linear_sums.block_sums import Statistics, sum_block
+from dask_dml._engine.solvers.linear_sums.request import Request
+from dask_dml._math.blas import single_threaded_blas
+from dask_dml._math.loss.losses import SquaredLoss
+from dask_dml._math.matrix.categorical import NO_COLUMN
+from dask_dml._math.matrix.column_groups import (
     label_groups,
     merge_columns,
 )
-from dask_dml._numerics.matrix.operations import Csr, is_csr, row_counts
-from dask_dml._solvers.linear_sums.block_sums import Statistics, sum_block
-from dask_dml._solvers.linear_sums.request import Request
+from dask_dml._math.matrix.operations import Csr, is_csr, row_counts
 from dask_dml._utils.arrays import locate_largest, positive_or_one
 from dask_dml._utils.typing import Array
 from dask_dml.linear_model._objective.problem import Problem

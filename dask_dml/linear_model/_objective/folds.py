@@ -18,6 +18,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dask_dml import metrics
+from dask_dml._data.blocks.block_source import ArraySource, Source
+from dask_dml._data.blocks.parties.access import MIN_GROUP_ROWS
+from dask_dml._data.collections.chunking import split_evenly
 from dask_dml._engine.data_summary import (
     TARGET,
     DataSummary,
@@ -29,23 +32,20 @@ from dask_dml._engine.data_summary import (
     aligned_weight,
 )
 from dask_dml._engine.query import Block, Query, Step
+from dask_dml._engine.solvers.linear_sums.block_sums import Statistics, take_encoded_rows
+from dask_dml._engine.solvers.linear_sums.request import Request
 from dask_dml._engine.sums import Collected, SumRecord, add_all
-from dask_dml._numerics.blas import single_threaded_blas
-from dask_dml._numerics.loss.compiled import make_loss_evaluator
-from dask_dml._numerics.loss.losses import LossTerms, make_log_loss
-from dask_dml._numerics.matrix.moments import column_moments
-from dask_dml._numerics.matrix.operations import (
+from dask_dml._math.blas import single_threaded_blas
+from dask_dml._math.loss.compiled import make_loss_evaluator
+from dask_dml._math.loss.losses import LossTerms, make_log_loss
+from dask_dml._math.matrix.moments import column_moments
+from dask_dml._math.matrix.operations import (
     BlockMatrix,
     design_blocks,
     multiply_rows,
     score_blocks,
 )
-from dask_dml._numerics.matrix.statistics import compute_moments
-from dask_dml._partitions.blocks.block_source import ArraySource, Source
-from dask_dml._partitions.blocks.parties.access import MIN_GROUP_ROWS
-from dask_dml._partitions.collections.chunking import split_evenly
-from dask_dml._solvers.linear_sums.block_sums import Statistics, take_encoded_rows
-from dask_dml._solvers.linear_sums.request import Request
+from dask_dml._math.matrix.statistics import compute_moments
 from dask_dml._utils.arrays import aligned_floats, weights_or_ones
 from dask_dml._utils.batches import chunk_edges, split_by_lengths
 from dask_dml._utils.call_site import warn_at_call_site

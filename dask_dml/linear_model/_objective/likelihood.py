@@ -9,8 +9,8 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy.special import gammaln, xlogy
 
-from dask_dml._numerics.loss.compiled import make_loss_evaluator
-from dask_dml._numerics.loss.losses import DevianceLoss, Loss, LossTerms
+from dask_dml._math.loss.compiled import make_loss_evaluator
+from dask_dml._math.loss.losses import DevianceLoss, Loss, LossTerms
 from dask_dml._utils.arrays import positive_or_one
 from dask_dml._utils.typing import Array
 

@@ -11,15 +11,15 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy.sparse import issparse
 
-from dask_dml import _kernels
 from dask_dml._engine.data_summary import TARGET, DataSummary, EncodedBlock, EncodedQuery
 from dask_dml._engine.query import Block, Query
 from dask_dml._engine.sgd.local_sgd import LocalSteps, StepSums
 from dask_dml._engine.sgd.shortfall import MAX_WHITENED, whiten
 from dask_dml._engine.working_set import get_working_set, select_used_columns
-from dask_dml._numerics.matrix.csr_rows import CsrRows
-from dask_dml._numerics.matrix.keyed import KeyedValues, Keys
-from dask_dml._numerics.matrix.operations import BlockMatrix, as_csr, as_dense
+from dask_dml._math import kernels
+from dask_dml._math.matrix.csr_rows import CsrRows
+from dask_dml._math.matrix.keyed import KeyedValues, Keys
+from dask_dml._math.matrix.operations import BlockMatrix, as_csr, as_dense
 from dask_dml._utils.batches import count_batch_rows, iter_batches
 from dask_dml._utils.typing import Array
 from dask_dml.linear_model._objective.step_rule import StepRule
@@ -287,7 +287,7 @@ def _run_kernel(
     n_outputs = state.shape[1]
     totals = StepTotals(np.zeros(n_outputs), np.zeros(n_outputs), rates=np.zeros(2))
     X = _to_kernel_rows(block.X)
-    _kernels.run_steps(X, visits, rule, class_weight, clock, pace, state, totals)
+    kernels.run_steps(X, visits, rule, class_weight, clock, pace, state, totals)
     return totals
 
 

@@ -21,11 +21,11 @@ from numpy.typing import NDArray
 from scipy.linalg import helmert
 
 from dask_dml._engine.data_summary import DataSummary
-from dask_dml._numerics.loss.losses import HuberLoss, Loss
-from dask_dml._solvers.linear_sums.block_sums import Statistics
-from dask_dml._solvers.linear_sums.request import Request
-from dask_dml._solvers.linear_sums.spec import Preconditioner
-from dask_dml._solvers.protocol import Evaluation, EvaluationSpec
+from dask_dml._engine.solvers.linear_sums.block_sums import Statistics
+from dask_dml._engine.solvers.linear_sums.request import Request
+from dask_dml._engine.solvers.linear_sums.spec import Preconditioner
+from dask_dml._engine.solvers.protocol import Evaluation, EvaluationSpec
+from dask_dml._math.loss.losses import HuberLoss, Loss
 from dask_dml._utils.arrays import positive_or_one
 from dask_dml._utils.typing import Array
 from dask_dml.errors import IncompatibleError

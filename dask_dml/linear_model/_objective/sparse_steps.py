@@ -18,14 +18,14 @@ import numpy as np
 import scipy.sparse
 from numpy.typing import NDArray
 
-from dask_dml import _kernels
 from dask_dml._engine.data_summary import DataSummary, EncodedBlock, EncodedQuery
 from dask_dml._engine.query import Block, Step
 from dask_dml._engine.sgd.local_sgd import BlockUpdate, StepSums
 from dask_dml._engine.sums import SumRecord
 from dask_dml._engine.working_set import RenumberColumns
-from dask_dml._numerics.matrix.keyed import KeyedValues, Keys, pack_keys
-from dask_dml._numerics.matrix.operations import Csr
+from dask_dml._math import kernels
+from dask_dml._math.matrix.keyed import KeyedValues, Keys, pack_keys
+from dask_dml._math.matrix.operations import Csr
 from dask_dml._utils.typing import Array
 from dask_dml.core._run import Run
 from dask_dml.linear_model._objective.local_steps import LinearSteps, Walk, open_block
@@ -157,8 +157,8 @@ class SparseSteps(LinearSteps):
             idle = self.walk(empty, np.arange(len(order))).state
 
         has_gains = 0.0 < walk.length < walk.sequential_length
-        is_perceptron = rule.loss == _kernels.SGD_HINGE and rule.width == 0.0
-        is_passive = rule.schedule in (_kernels.PASSIVE_RATE, _kernels.PASSIVE_SQUARED_RATE)
+        is_perceptron = rule.loss == kernels.SGD_HINGE and rule.width == 0.0
+        is_passive = rule.schedule in (kernels.PASSIVE_RATE, kernels.PASSIVE_SQUARED_RATE)
         is_smooth = rule.loss in HESSIANS and not is_perceptron and not is_passive
         gain_rule = GainRule(
             length=walk.length / (1.0 - rule.momentum),
@@ -168,7 +168,7 @@ class SparseSteps(LinearSteps):
             l1_index=rule.l1_index if rule.absolute else 0,
         )
         change = walk.state
-        _kernels.weigh_change(gain_rule, weight, usage, self.state, idle, change)
+        kernels.weigh_change(gain_rule, weight, usage, self.state, idle, change)
         return change, walk.losses
 
     def walk(self, encoded: EncodedBlock, order: NDArray[np.int64]) -> Walk:

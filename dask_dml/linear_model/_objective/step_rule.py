@@ -7,42 +7,42 @@ from typing import NamedTuple
 
 import numpy as np
 
-from dask_dml import _kernels
-from dask_dml._solvers.l1_quadratic import soft_threshold
+from dask_dml._engine.solvers.l1_quadratic import soft_threshold
+from dask_dml._math import kernels
 from dask_dml._utils.typing import Array
 
 # Maps scikit-learn's loss names to the values of `StepRule.loss` and `StepRule.width`. A width of
 # None stands for the estimator's `epsilon` parameter.
 LOSSES: dict[str, tuple[int, float | None]] = {
-    "log_loss": (_kernels.SGD_LOG, 0.0),
-    "hinge": (_kernels.SGD_HINGE, 1.0),
-    "perceptron": (_kernels.SGD_HINGE, 0.0),
-    "squared_hinge": (_kernels.SGD_SQUARED_HINGE, math.inf),
-    "modified_huber": (_kernels.SGD_SQUARED_HINGE, 2.0),
-    "squared_error": (_kernels.SGD_HUBER, math.inf),
-    "huber": (_kernels.SGD_HUBER, None),
-    "epsilon_insensitive": (_kernels.SGD_INSENSITIVE, None),
-    "squared_epsilon_insensitive": (_kernels.SGD_SQUARED_INSENSITIVE, None),
+    "log_loss": (kernels.SGD_LOG, 0.0),
+    "hinge": (kernels.SGD_HINGE, 1.0),
+    "perceptron": (kernels.SGD_HINGE, 0.0),
+    "squared_hinge": (kernels.SGD_SQUARED_HINGE, math.inf),
+    "modified_huber": (kernels.SGD_SQUARED_HINGE, 2.0),
+    "squared_error": (kernels.SGD_HUBER, math.inf),
+    "huber": (kernels.SGD_HUBER, None),
+    "epsilon_insensitive": (kernels.SGD_INSENSITIVE, None),
+    "squared_epsilon_insensitive": (kernels.SGD_SQUARED_INSENSITIVE, None),
 }
 # The second derivative of each loss, which limits the steps. That of the log loss peaks at 0.25,
 # but is far lower for most rows. With half of the peak, steps are just stable even there. Over many
 # rows, the hinge acts like the log loss. The epsilon-insensitive loss has no such scale.
 HESSIANS = {
-    _kernels.SGD_HINGE: 0.125,
-    _kernels.SGD_LOG: 0.125,
-    _kernels.SGD_HUBER: 1.0,
-    _kernels.SGD_SQUARED_HINGE: 2.0,
-    _kernels.SGD_SQUARED_INSENSITIVE: 2.0,
+    kernels.SGD_HINGE: 0.125,
+    kernels.SGD_LOG: 0.125,
+    kernels.SGD_HUBER: 1.0,
+    kernels.SGD_SQUARED_HINGE: 2.0,
+    kernels.SGD_SQUARED_INSENSITIVE: 2.0,
 }
 
 # Maps scikit-learn's names for learning rate schedules to the codes used by the kernels.
 SCHEDULES = {
-    "constant": _kernels.CONSTANT_RATE,
-    "adaptive": _kernels.CONSTANT_RATE,
-    "optimal": _kernels.OPTIMAL_RATE,
-    "invscaling": _kernels.INVERSE_RATE,
-    "pa1": _kernels.PASSIVE_RATE,
-    "pa2": _kernels.PASSIVE_SQUARED_RATE,
+    "constant": kernels.CONSTANT_RATE,
+    "adaptive": kernels.CONSTANT_RATE,
+    "optimal": kernels.OPTIMAL_RATE,
+    "invscaling": kernels.INVERSE_RATE,
+    "pa1": kernels.PASSIVE_RATE,
+    "pa2": kernels.PASSIVE_SQUARED_RATE,
 }
 
 
@@ -135,7 +135,7 @@ class StepRule(NamedTuple):
     def for_loss_only(self) -> StepRule:
         """Return a rule that takes no steps."""
         return self._replace(
-            schedule=_kernels.CONSTANT_RATE,
+            schedule=kernels.CONSTANT_RATE,
             eta=0.0,
             safe_eta=0.0,
             max_intercept_eta=math.inf,

@@ -24,9 +24,9 @@ from sklearn.base import is_classifier, is_clusterer
 from sklearn.pipeline import Pipeline
 
 import dask_dml as dml
+from dask_dml._call.jobs import placement
+from dask_dml._data.collections import compute
 from dask_dml._distributed.link import ClientLink
-from dask_dml._jobs import placement
-from dask_dml._partitions.collections import compute
 
 from . import catalog
 from .catalog import FEATURES, MODELS, ORACLE, OURS, SEARCHES, SPLITTERS, build, go_together

@@ -12,8 +12,8 @@ from support.simulation.training import SimulatedTraining, SortedRows
 from support.tiers import soak
 
 import dask_dml as dml
-from dask_dml._numerics.loss.losses import LogisticLoss, PoissonLoss
-from dask_dml._solvers.protocol import EvaluationSpec
+from dask_dml._engine.solvers.protocol import EvaluationSpec
+from dask_dml._math.loss.losses import LogisticLoss, PoissonLoss
 from dask_dml.linear_model import LogisticRegression
 from dask_dml.linear_model._asynchronous.block_gradients import BlockEvaluation
 from dask_dml.linear_model._asynchronous.incremental_newton import (

@@ -6,7 +6,7 @@ import pytest
 from support.simulation.training import SimulatedTraining, SortedRows
 from support.tiers import soak
 
-from dask_dml._numerics.loss.losses import LogisticLoss, PoissonLoss
+from dask_dml._math.loss.losses import LogisticLoss, PoissonLoss
 from dask_dml.linear_model._asynchronous.peers import PeerFit
 
 

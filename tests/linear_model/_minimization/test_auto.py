@@ -6,17 +6,17 @@ import numpy as np
 import pytest
 from support.solving import Case
 
+from dask_dml._data.values.targets import TargetKind
 from dask_dml._engine.data_summary import compute_block_summary
 from dask_dml._engine.solver import CONVERGED
-from dask_dml._numerics.loss.losses import LogisticLoss, MultinomialLoss
-from dask_dml._numerics.matrix.categorical import CategoricalBlock
-from dask_dml._partitions.values.targets import TargetKind
-from dask_dml._solvers.chain import OptimizerChain
-from dask_dml._solvers.gap_certificate import GapCertificate
-from dask_dml._solvers.gradient_descent import GradientDescent
-from dask_dml._solvers.lbfgs import LBFGS, BlockNewton
-from dask_dml._solvers.newton import Newton
-from dask_dml._solvers.proximal_lbfgs import ProximalLBFGS
+from dask_dml._engine.solvers.chain import OptimizerChain
+from dask_dml._engine.solvers.gap_certificate import GapCertificate
+from dask_dml._engine.solvers.gradient_descent import GradientDescent
+from dask_dml._engine.solvers.lbfgs import LBFGS, BlockNewton
+from dask_dml._engine.solvers.newton import Newton
+from dask_dml._engine.solvers.proximal_lbfgs import ProximalLBFGS
+from dask_dml._math.loss.losses import LogisticLoss, MultinomialLoss
+from dask_dml._math.matrix.categorical import CategoricalBlock
 from dask_dml.linear_model._minimization import auto as choice
 from dask_dml.linear_model._minimization.auto import choose_for_grid, choose_optimizer
 from dask_dml.linear_model._objective.penalties import ElasticNetPenalty, L2Penalty

@@ -9,10 +9,10 @@ import pytest
 from support.solving import Case
 
 from dask_dml._engine.data_summary import EncodedBlock, EncodeTarget, FoldAssignment
+from dask_dml._engine.solvers.newton import Newton
+from dask_dml._engine.solvers.protocol import EvaluationSpec
 from dask_dml._engine.sums import add_results
-from dask_dml._numerics.loss.losses import LogisticLoss, MultinomialLoss, SquaredLoss
-from dask_dml._solvers.newton import Newton
-from dask_dml._solvers.protocol import EvaluationSpec
+from dask_dml._math.loss.losses import LogisticLoss, MultinomialLoss, SquaredLoss
 from dask_dml.linear_model._minimization.builders import build_proximal_newton
 from dask_dml.linear_model._minimization.cv_newton import JointNewton
 from dask_dml.linear_model._objective.folds import FoldEncoder, FoldRequest, NegativeLogLoss

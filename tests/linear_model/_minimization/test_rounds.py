@@ -29,7 +29,7 @@ def test_an_executor_knows_the_number_of_each_round(model, y, monkeypatch):
             numbers.append(round)
             return super().run_round(query, round)
 
-    monkeypatch.setattr("dask_dml._runtime.runtime.LocalExecutor", Noting)
+    monkeypatch.setattr("dask_dml._call.runtime.runtime.LocalExecutor", Noting)
     model.set_params(runtime=dml.Runtime(client="local")).fit(X, y)
     history = model.history_
     expected = history["round"][~history["what"].str.contains("from the data summary")]

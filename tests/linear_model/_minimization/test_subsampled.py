@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 from sklearn.linear_model import LogisticRegression as Reference
 
 from dask_dml._engine.solver import CONVERGED
-from dask_dml._solvers.lbfgs import LBFGS
-from dask_dml._solvers.protocol import Evaluation, Goal
+from dask_dml._engine.solvers.lbfgs import LBFGS
+from dask_dml._engine.solvers.protocol import Evaluation, Goal
 from dask_dml.linear_model import LogisticRegression
 from dask_dml.linear_model._minimization.subsampled import SubsampledNewton, growing_fractions
 

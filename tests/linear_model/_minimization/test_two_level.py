@@ -7,7 +7,7 @@ import scipy.sparse
 from scipy.special import expit
 from sklearn.base import clone
 
-from dask_dml._tables.encoding.encoders import NamedBlock
+from dask_dml._data.encoding.encoders import NamedBlock
 from dask_dml.linear_model import LinearSVC, LogisticRegression, PoissonRegressor, Ridge
 
 N_ROWS = 12_000

@@ -10,6 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from sklearn.model_selection import KFold, StratifiedKFold
 
+from dask_dml._data.values.targets import TargetKind
 from dask_dml._engine.data_summary import (
     EncodedBlock,
     EncodeTarget,
@@ -17,11 +18,10 @@ from dask_dml._engine.data_summary import (
     compute_block_summary,
 )
 from dask_dml._engine.query import Block
+from dask_dml._engine.solvers.linear_sums.block_sums import block_statistics
+from dask_dml._engine.solvers.linear_sums.request import Request
 from dask_dml._engine.sums import add_results
-from dask_dml._numerics.loss.losses import LogisticLoss
-from dask_dml._partitions.values.targets import TargetKind
-from dask_dml._solvers.linear_sums.block_sums import block_statistics
-from dask_dml._solvers.linear_sums.request import Request
+from dask_dml._math.loss.losses import LogisticLoss
 from dask_dml.errors import DataError
 from dask_dml.linear_model._objective.folds import (
     FoldEncoder,

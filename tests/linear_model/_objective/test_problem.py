@@ -6,11 +6,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from support.losses import evaluate
 
+from dask_dml._data.values.targets import TargetKind
 from dask_dml._engine.data_summary import compute_block_summary
-from dask_dml._numerics.loss.losses import LogisticLoss, MultinomialLoss, SquaredLoss
-from dask_dml._partitions.values.targets import TargetKind
-from dask_dml._solvers.linear_sums.block_sums import block_statistics
-from dask_dml._solvers.protocol import EvaluationSpec
+from dask_dml._engine.solvers.linear_sums.block_sums import block_statistics
+from dask_dml._engine.solvers.protocol import EvaluationSpec
+from dask_dml._math.loss.losses import LogisticLoss, MultinomialLoss, SquaredLoss
 from dask_dml.linear_model._objective.penalties import L2Penalty
 from dask_dml.linear_model._objective.problem import Problem
 

@@ -12,7 +12,7 @@ from support.asynchronous import PLANS, make_endless_minimizer, make_endless_sgd
 from support.clusters import wait_until
 
 import dask_dml as dml
-from dask_dml._monitoring.dashboard import NAME
+from dask_dml._call.monitoring.dashboard import NAME
 from dask_dml.callbacks import RoundEnded
 
 pytestmark = pytest.mark.slow

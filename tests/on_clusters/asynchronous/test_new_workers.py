@@ -12,7 +12,7 @@ from scipy.sparse import random_array
 
 import dask_dml as dml
 from dask_dml._distributed.rebalancer import Rebalancer
-from dask_dml._topologies import runner
+from dask_dml._distributed.topologies import runner
 from dask_dml.linear_model import LogisticRegression, SGDClassifier
 
 pytestmark = pytest.mark.slow

@@ -74,7 +74,7 @@ def assert_named(worker, model, problem):
 
 @pytest.mark.each_value
 def test_gradients_that_are_nan_from_the_start(client, problem, runtime, faulty):
-    request = "dask_dml._solvers.linear_sums.request.Request.evaluate"
+    request = "dask_dml._engine.solvers.linear_sums.request.Request.evaluate"
     with (
         spoiling(client, faulty, request, "gradient", n_healthy_calls=0),
         spoiling(client, faulty, BLOCK_EVALUATION, "gradient", n_healthy_calls=0),

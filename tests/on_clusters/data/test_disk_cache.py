@@ -16,14 +16,14 @@ from support.clusters import kill, wait_until, workers_of
 from support.counted_reads import N_CHUNKS, CountedRows, damage_three, list_cache_files
 
 import dask_dml as dml
+from dask_dml._data.blocks.block_source import dask_source
+from dask_dml._data.blocks.cache.fit_cache import FitCache
 from dask_dml._distributed.dispatcher import Dispatcher
 from dask_dml._distributed.executor import ClusterExecutor
 from dask_dml._distributed.worker_registry import WorkerRegistry
 from dask_dml._engine.held_chunks import HeldChunk
 from dask_dml._faults.detection.failure_detector import MemoryGauge
 from dask_dml._faults.recovery.retries import RoundRecovery
-from dask_dml._partitions.blocks.block_source import dask_source
-from dask_dml._partitions.blocks.cache.fit_cache import FitCache
 from dask_dml.ensemble import HistGradientBoostingClassifier
 from dask_dml.linear_model import LogisticRegression
 

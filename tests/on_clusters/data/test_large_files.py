@@ -14,7 +14,7 @@ from sklearn.pipeline import make_pipeline
 from support.clusters import workers_of
 
 import dask_dml as dml
-from dask_dml._partitions.collections.dask_frames import count_rows, delayed_partitions
+from dask_dml._data.collections.dask_frames import count_rows, delayed_partitions
 from dask_dml.errors import ClusterError, IngestError
 from dask_dml.feature_extraction.text import CountVectorizer
 from dask_dml.linear_model import LogisticRegression

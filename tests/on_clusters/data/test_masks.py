@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from distributed import futures_of
 
-from dask_dml._inputs.rows import open_rows
+from dask_dml._data.inputs.rows import open_rows
 from dask_dml.errors import DataError
 from dask_dml.linear_model import Ridge
 from dask_dml.model_selection import cross_val_score

@@ -12,9 +12,9 @@ import pytest
 from distributed import Queue
 
 import dask_dml as dml
-from dask_dml._compat.distributed import fetch_workers
+from dask_dml._data.blocks.block_source import dask_source
 from dask_dml._distributed.executor import ClusterExecutor
-from dask_dml._partitions.blocks.block_source import dask_source
+from dask_dml._utils.compat.distributed import fetch_workers
 from dask_dml.errors import ClusterError
 from dask_dml.linear_model import LogisticRegression, Ridge
 

@@ -21,8 +21,8 @@ from support.clusters import workers_of
 from support.memory import list_buffered
 
 import dask_dml as dml
-from dask_dml._compat.distributed import fetch_workers
 from dask_dml._engine.loop import FitStarted
+from dask_dml._utils.compat.distributed import fetch_workers
 from dask_dml.errors import (
     ClusterError,
     CorruptChunkError,
@@ -125,9 +125,9 @@ dask_dml.__version__ = "0.0.1"
 """
 
 OTHER_KERNELS = """
-from dask_dml import _kernels
+from dask_dml._math import kernels
 
-_kernels.SOURCE_DIGEST += 1
+kernels.SOURCE_DIGEST += 1
 """
 
 BASELINE = """
@@ -182,7 +182,7 @@ def test_a_worker_with_kernels_from_other_sources_is_refused(client, problem, un
 @pytest.mark.slow
 def test_workers_with_different_instruction_sets_fit_the_same_model(client, problem, until):
     def get_instruction_set():
-        from dask_dml._kernels import INSTRUCTION_SET
+        from dask_dml._math.kernels import INSTRUCTION_SET
 
         return INSTRUCTION_SET
 

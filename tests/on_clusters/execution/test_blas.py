@@ -10,7 +10,7 @@ import dask.array as da
 import numpy as np
 import pytest
 
-from dask_dml._numerics.blas import blas_environment, blas_name
+from dask_dml._math.blas import blas_environment, blas_name
 from dask_dml.linear_model import LogisticRegression
 
 
@@ -32,7 +32,7 @@ def two_kinds_of_blas(client):
 
     def stop():
         from dask_dml._engine import query
-        from dask_dml._numerics.blas import blas_name
+        from dask_dml._math.blas import blas_name
 
         query.blas_name = blas_name
 
@@ -63,7 +63,7 @@ def test_equal_blas_on_workers_is_not_reported(client):
 
 @pytest.mark.slow
 def test_processes_can_be_made_to_compute_as_this_one():
-    code = "from dask_dml._numerics.blas import blas_name; print(blas_name())"
+    code = "from dask_dml._math.blas import blas_name; print(blas_name())"
 
     def name_in(environment):
         command = [sys.executable, "-c", code]

@@ -15,8 +15,8 @@ from support.clusters import workers_of
 from support.tiers import soak
 
 import dask_dml as dml
-from dask_dml._compat.distributed import fetch_workers
 from dask_dml._engine.loop import FitStarted
+from dask_dml._utils.compat.distributed import fetch_workers
 from dask_dml.linear_model import LogisticRegression, Ridge
 
 

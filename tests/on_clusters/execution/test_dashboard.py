@@ -25,8 +25,8 @@ from support.clusters import wait_until
 from support.jobs import check_nothing_stays, make_waiter, submit_function
 
 import dask_dml as dml
+from dask_dml._call.runtime.runtime import Runtime
 from dask_dml._engine.loop import StageStarted
-from dask_dml._runtime.runtime import Runtime
 from dask_dml.errors import DataError
 from dask_dml.linear_model import LogisticRegression
 from dask_dml.model_selection import GridSearchCV
@@ -210,7 +210,7 @@ def test_a_client_of_another_version_is_not_shown(client, rows, monkeypatch, cap
     LogisticRegression(runtime=Runtime(client)).fit(*rows)
     wait_until(lambda: last_fit(client).get("ended_s"), "an end")
     shown = last_fit(client)["id"]
-    monkeypatch.setattr("dask_dml._monitoring.dashboard_client.__version__", "0.0.9")
+    monkeypatch.setattr("dask_dml._call.monitoring.dashboard_client.__version__", "0.0.9")
     caplog.set_level("INFO", "dask_dml")
     assert LogisticRegression(runtime=Runtime(client)).fit(*rows).gap_ < 1e-8
     wait_until(lambda: "the client has dask_dml 0.0.9, the scheduler" in caplog.text, "a reason")

@@ -37,8 +37,8 @@ pytestmark = pytest.mark.usefixtures("spawned_workers")
 # Tasks that hold these enter our packages, and the libraries below them, at different modules.
 CLASSES = (
     "dask_dml._engine.checkpoint_manager.CheckpointManager",
-    "dask_dml._storage.zarr.dataset.Dataset",
-    "dask_dml._tables.encoding.summaries.TableSummary",
+    "dask_dml._data.zarr.dataset.Dataset",
+    "dask_dml._data.encoding.summaries.TableSummary",
     "dask_dml.cluster._kmeans.KMeans",
     "dask_dml.core._estimator.Estimator",
     "dask_dml.core._run.Run",

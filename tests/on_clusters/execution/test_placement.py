@@ -12,11 +12,11 @@ from distributed import futures_of, get_worker, wait
 from support.clusters import workers_of
 
 import dask_dml as dml
+from dask_dml._data.blocks.block_source import WHOLE, dask_source
+from dask_dml._data.values.targets import TargetKind
 from dask_dml._distributed.executor import ClusterExecutor
 from dask_dml._engine.data_summary import DataSummaryQuery
 from dask_dml._engine.loop import FitStarted, RoundEnded
-from dask_dml._partitions.blocks.block_source import WHOLE, dask_source
-from dask_dml._partitions.values.targets import TargetKind
 from dask_dml.errors import DataWarning
 from dask_dml.linear_model import LogisticRegression, Ridge, RidgeCV
 

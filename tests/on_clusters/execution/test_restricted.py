@@ -13,8 +13,8 @@ from distributed import Client, Worker, get_task_stream, wait
 from support.clusters import start_cluster
 
 import dask_dml as dml
-from dask_dml._compat.distributed import fetch_workers
 from dask_dml._distributed.dispatcher import Dispatcher
+from dask_dml._utils.compat.distributed import fetch_workers
 from dask_dml.errors import ClusterError, IncompatibleError, NoWorkersError
 from dask_dml.linear_model import LogisticRegression, Ridge
 

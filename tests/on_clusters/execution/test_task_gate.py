@@ -14,9 +14,9 @@ from distributed import Client, Event, WorkerPlugin, get_worker, worker_client
 from support.clusters import DEADLINE_S, wait_until
 
 import dask_dml as dml
+from dask_dml._data.memory import task_gate
+from dask_dml._data.memory.buffer_manager import MemoryGate, ProcessGauge, get_buffer_manager
 from dask_dml._faults.worker_plugins import _pickle_gate
-from dask_dml._partitions.memory import task_gate
-from dask_dml._partitions.memory.buffer_manager import MemoryGate, ProcessGauge, get_buffer_manager
 
 pytestmark = pytest.mark.slow
 
@@ -106,5 +106,5 @@ def test_a_leak_is_reported_unless_a_call_is_within_its_memory(
 
 def test_a_worker_without_the_package_can_load_the_plugin(monkeypatch):
     pickled = _pickle_gate()
-    monkeypatch.setitem(sys.modules, "dask_dml._partitions.memory.task_gate", None)
+    monkeypatch.setitem(sys.modules, "dask_dml._data.memory.task_gate", None)
     assert type(pickle.loads(pickled)) is WorkerPlugin  # noqa: S301

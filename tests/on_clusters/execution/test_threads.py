@@ -22,11 +22,11 @@ from support.clusters import DEADLINE_S, start_cluster, wait_until
 from support.memory import leave_room
 
 import dask_dml as dml
+from dask_dml._data.blocks.block_source import dask_source
+from dask_dml._data.collections.compute import snapshot_function
+from dask_dml._data.memory.buffer_manager import MemoryGate
 from dask_dml._distributed.executor import ClusterExecutor
 from dask_dml._engine.held_chunks import HeldChunk
-from dask_dml._partitions.blocks.block_source import dask_source
-from dask_dml._partitions.collections.compute import snapshot_function
-from dask_dml._partitions.memory.buffer_manager import MemoryGate
 from dask_dml.callbacks import RoundEnded
 from dask_dml.core import Query, Step
 from dask_dml.ensemble import HistGradientBoostingRegressor

@@ -27,7 +27,7 @@ from support.clusters import DEADLINE_S, workers_of
 from support.tiers import seeds, soak
 
 import dask_dml as dml
-from dask_dml._numerics.blas import blas_name
+from dask_dml._math.blas import blas_name
 from dask_dml.chaos import Chaos
 
 pytestmark = pytest.mark.slow

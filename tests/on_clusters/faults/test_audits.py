@@ -41,13 +41,13 @@ from support.tiers import soak
 
 import dask_dml as dml
 from dask_dml import privacy
+from dask_dml._call.runtime.study import get_site
 from dask_dml._distributed.audit.corruption import Corruption
 from dask_dml._distributed.audit.tasks import AuditTasks
 from dask_dml._distributed.worker_registry import WorkerRegistry
 from dask_dml._engine.audit.auditor import Auditor
 from dask_dml._engine.data_summary import DataSummary
 from dask_dml._engine.flatten import flatten
-from dask_dml._runtime.study import get_site
 from dask_dml.callbacks import FitStarted, RoundEnded
 from dask_dml.ensemble._binning import BinningSample
 from dask_dml.errors import DataError, FitError, IncompatibleError

@@ -16,8 +16,8 @@ from click.testing import CliRunner
 from support.commands import MODEL_LIBRARIES, trace_imports
 
 import dask_dml as dml
-from dask_dml._cli import main
 from dask_dml._faults.fault_events import FAULTY, TOPIC, FaultEvent
+from dask_dml._tools.cli import main
 
 DEADLINE_S = 60.0
 
@@ -86,7 +86,7 @@ def test_chaos_corrupts_a_worker_which_the_fits_catch(client, store, until, opti
 @pytest.mark.slow
 def test_chaos_ends_with_status_1_if_models_differ(client, store, monkeypatch):
     numbers = itertools.count()
-    monkeypatch.setattr("dask_dml._cli.chaos_command._fit", lambda *arguments: next(numbers))
+    monkeypatch.setattr("dask_dml._tools.cli.chaos_command._fit", lambda *arguments: next(numbers))
     result = call(
         "chaos", "--scheduler", client.scheduler.address, "--store", store,
         "--seeds", "1", "--seconds", "0.5", "--kinds", "slow", "--json", status=1,

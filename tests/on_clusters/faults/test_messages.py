@@ -14,7 +14,7 @@ from sklearn.pipeline import make_pipeline
 from support.clusters import wait_until
 
 import dask_dml as dml
-from dask_dml._compat.distributed import run_via_scheduler
+from dask_dml._utils.compat.distributed import run_via_scheduler
 from dask_dml.errors import DataError
 from dask_dml.linear_model import Ridge
 from dask_dml.preprocessing import StandardScaler

@@ -5,13 +5,13 @@ from __future__ import annotations
 import pytest
 from distributed import Client, LocalCluster
 
-from dask_dml._compat.distributed import fetch_workers
 from dask_dml._faults import worker_plugins
 from dask_dml._faults.detection.failure_detector import FailureDetector, Suspect
 from dask_dml._faults.detection.preemption import PreemptionWatch
 from dask_dml._faults.monitor_client import MonitorClient, _monitors_of
 from dask_dml._faults.policy import FaultPolicy
 from dask_dml._faults.watch_loop import WatchLoop
+from dask_dml._utils.compat.distributed import fetch_workers
 from dask_dml.errors import FaultWarning
 from dask_dml.linear_model import Ridge
 

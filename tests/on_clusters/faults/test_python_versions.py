@@ -18,9 +18,9 @@ from support.entry_points import ENTRY_POINTS, call_entry_point
 from support.tripwire import Source
 
 import dask_dml as dml
-from dask_dml._cli import main
 from dask_dml._faults.scheduler_plugin import FaultMonitor
 from dask_dml._faults.shortage import ShortageTimer
+from dask_dml._tools.cli import main
 from dask_dml.errors import WorkerPackageError
 from dask_dml.linear_model import Ridge
 

@@ -44,7 +44,7 @@ with Client(processes=False, n_workers=2, threads_per_worker=1, dashboard_addres
 DIE_WRITING = """
 import os, signal, sys
 import dask_dml as dml
-from dask_dml._storage.zarr import saved_arrays
+from dask_dml._data.zarr import saved_arrays
 from dask_dml.linear_model import LogisticRegression
 
 mark_complete, calls = saved_arrays.mark_complete, []

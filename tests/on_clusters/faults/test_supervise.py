@@ -24,9 +24,9 @@ from support.clusters import DEADLINE_S, kill, wait_until
 from support.tripwire import TABLE, Source, fail, make_partition
 
 import dask_dml as dml
-from dask_dml._cli import main
-from dask_dml._partitions.collections.file_parts import File
-from dask_dml._tables.readers.read_frame import scan_files
+from dask_dml._data.collections.file_parts import File
+from dask_dml._data.readers.read_frame import scan_files
+from dask_dml._tools.cli import main
 from dask_dml.errors import ClusterError, FitError, NoWorkersError
 from dask_dml.linear_model import Ridge
 from dask_dml.metrics import evaluate, mean_squared_error

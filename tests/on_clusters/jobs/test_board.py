@@ -12,7 +12,7 @@ from distributed.comm import CommClosedError
 from support.clusters import wait_until
 
 import dask_dml as dml
-from dask_dml._jobs import board as job_board
+from dask_dml._call.jobs import board as job_board
 from dask_dml.preprocessing import StandardScaler
 
 pytestmark = pytest.mark.slow

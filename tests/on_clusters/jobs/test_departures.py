@@ -22,10 +22,10 @@ from support.jobs import (
 )
 
 import dask_dml as dml
+from dask_dml._call.jobs import board, handle
+from dask_dml._call.jobs.outbox import Outbox
 from dask_dml._engine import checkpoint
 from dask_dml._engine.job_context import current_driver
-from dask_dml._jobs import board, handle
-from dask_dml._jobs.outbox import Outbox
 from dask_dml.callbacks import FitStarted
 from dask_dml.errors import FitError
 from dask_dml.linear_model import SGDRegressor

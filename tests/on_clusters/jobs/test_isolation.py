@@ -29,8 +29,8 @@ from support.jobs import (
 )
 
 import dask_dml as dml
+from dask_dml._call.jobs import placement
 from dask_dml._distributed.link import ClientLink
-from dask_dml._jobs import placement
 from dask_dml.errors import ClusterError, PerformanceWarning
 from dask_dml.linear_model import Ridge
 from dask_dml.model_selection import GridSearchCV

@@ -24,10 +24,10 @@ from support.markers import DROPPED, find_markers, make_marked_table
 from support.networks import nn, require_torch
 
 import dask_dml as dml
+from dask_dml._call.jobs import handle
+from dask_dml._call.jobs import output as job_output
+from dask_dml._call.jobs.outbox import Outbox
 from dask_dml._engine import checkpoint
-from dask_dml._jobs import handle
-from dask_dml._jobs import output as job_output
-from dask_dml._jobs.outbox import Outbox
 from dask_dml.errors import (
     ClusterError,
     DataError,

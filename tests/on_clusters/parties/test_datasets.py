@@ -13,7 +13,7 @@ from support.clusters import start_cluster
 from zarr.storage import LocalStore, MemoryStore
 
 import dask_dml as dml
-from dask_dml._compat.distributed import fetch_workers
+from dask_dml._utils.compat.distributed import fetch_workers
 from dask_dml.errors import ClusterError, CorruptChunkError, DataError, NoWorkersError, StoreError
 from dask_dml.linear_model import Ridge
 
@@ -72,7 +72,7 @@ def blind(monkeypatch) -> None:
         raise AssertionError(f"{path} is read here")
 
     monkeypatch.setattr(LocalStore, "get", refuse)
-    monkeypatch.setattr("dask_dml._storage.zarr.chunks._read_local", refuse_file)
+    monkeypatch.setattr("dask_dml._data.zarr.chunks._read_local", refuse_file)
 
 
 def address_of(client, name):

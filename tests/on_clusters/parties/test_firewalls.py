@@ -77,7 +77,7 @@ def test_parties_with_different_rows_never_connect_to_each_other(
     workers = request.getfixturevalue("cluster").workers.values()
     # Large queries and models, and the calls to many workers, are otherwise passed on.
     monkeypatch.setattr("dask_dml._distributed.round.INLINE_BYTES", 0)
-    monkeypatch.setattr("dask_dml._partitions.collections.compute.INLINE_BYTES", 0)
+    monkeypatch.setattr("dask_dml._data.collections.compute.INLINE_BYTES", 0)
     monkeypatch.setattr("dask_dml._distributed.rpc.FAN_OUT", 2)
     attempts = close_connections(workers, workers)
     np.testing.assert_allclose(study(), expected)

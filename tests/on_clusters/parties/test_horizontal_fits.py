@@ -17,7 +17,7 @@ from sklearn.pipeline import make_pipeline
 from support.clusters import start_cluster, workers_of
 
 import dask_dml as dml
-from dask_dml._compat.distributed import fetch_workers
+from dask_dml._utils.compat.distributed import fetch_workers
 from dask_dml.cluster import KMeans
 from dask_dml.core._scoring import compute_score
 from dask_dml.decomposition import PCA

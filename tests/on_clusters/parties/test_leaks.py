@@ -59,12 +59,12 @@ from support.tree_parties import assert_same_trees, disturb_a_tree
 from support.tripwire import FEATURES
 
 import dask_dml as dml
-from dask_dml._cli import main
+from dask_dml._data.inputs.rows import open_rows
+from dask_dml._data.parties.federated_dataset import JoinedDataset
 from dask_dml._distributed.executor import ClusterExecutor
 from dask_dml._distributed.fetch import start_fetch
-from dask_dml._inputs.rows import open_rows
-from dask_dml._numerics.matrix.grid_counts import GridCounts
-from dask_dml._storage.parties.federated_dataset import JoinedDataset
+from dask_dml._math.matrix.grid_counts import GridCounts
+from dask_dml._tools.cli import main
 from dask_dml.cluster import KMeans
 from dask_dml.decomposition import PCA, TruncatedSVD
 from dask_dml.ensemble import (

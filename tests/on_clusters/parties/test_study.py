@@ -23,7 +23,7 @@ from support.namespaces import ip, network_namespace
 from support.study import make_broker
 
 import dask_dml as dml
-from dask_dml._study.policy import PERMISSIONS
+from dask_dml._tools.study.policy import PERMISSIONS
 from dask_dml.datasets import flights
 from dask_dml.decomposition import PCA
 from dask_dml.linear_model import LogisticRegression

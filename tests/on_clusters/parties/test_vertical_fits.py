@@ -18,7 +18,7 @@ from sklearn.exceptions import ConvergenceWarning
 from support.clusters import start_cluster, workers_of
 
 import dask_dml as dml
-from dask_dml._compat.distributed import fetch_workers
+from dask_dml._utils.compat.distributed import fetch_workers
 from dask_dml.errors import ClusterError, FitError, IncompatibleError
 from dask_dml.linear_model import (
     HuberRegressor,

@@ -20,7 +20,7 @@ from distributed.diagnostics.plugin import SchedulerPlugin
 from support.clusters import start_cluster
 
 import dask_dml as dml
-from dask_dml._compat.distributed import fetch_workers
+from dask_dml._utils.compat.distributed import fetch_workers
 from dask_dml.errors import DataError, NoWorkersError
 from dask_dml.linear_model import LogisticRegression, PoissonRegressor, Ridge
 

@@ -12,14 +12,14 @@ from unittest import mock
 
 import numpy as np
 
+from dask_dml._data.blocks.block_source import Source
+from dask_dml._data.blocks.cache.fit_cache import FitCache
+from dask_dml._distributed.topologies.runner import PeerResult, TrainingQuery
 from dask_dml._engine.executor import RoundResult
 from dask_dml._engine.local_executor import LocalExecutor
 from dask_dml._engine.query import Query
+from dask_dml._engine.solvers.linear_sums.request import Request
 from dask_dml._faults.fault_events import FaultEvent
-from dask_dml._partitions.blocks.block_source import Source
-from dask_dml._partitions.blocks.cache.fit_cache import FitCache
-from dask_dml._solvers.linear_sums.request import Request
-from dask_dml._topologies.runner import PeerResult, TrainingQuery
 from dask_dml.linear_model._asynchronous.block_gradients import StartingGradientsQuery
 from support.simulation.programs import n_gradients
 from support.simulation.training import SimulatedTraining
@@ -55,7 +55,7 @@ class Machines:
     def run_local_fits(self) -> Any:
         """Have fits with ``client="local"`` run on these machines, in a ``with`` statement."""
         return mock.patch(
-            "dask_dml._runtime.runtime.LocalExecutor", partial(SimulatedExecutor, self)
+            "dask_dml._call.runtime.runtime.LocalExecutor", partial(SimulatedExecutor, self)
         )
 
 

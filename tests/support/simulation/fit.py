@@ -10,6 +10,7 @@ from typing import Any, NamedTuple, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
+from dask_dml._data.blocks.block_source import RawBlock
 from dask_dml._engine.audit.auditor import NotDeterministicError
 from dask_dml._engine.audit.receipts import ReceiptQuery, SumWithReceipts
 from dask_dml._engine.miscalculation import MiscalculationError
@@ -22,7 +23,6 @@ from dask_dml._faults.recovery.retries import (
     Attempt,
     RoundRecovery,
 )
-from dask_dml._partitions.blocks.block_source import RawBlock
 from support.simulation.audits import SimulatedAudits, SimulatedWorkers
 from support.simulation.clock import Noise, VirtualClock
 from support.simulation.cluster import SimulatedCluster

@@ -10,10 +10,7 @@ import random
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from dask_dml._engine.data_summary import EncodedBlock
-from dask_dml._solvers.linear_sums.request import Request
-from dask_dml._solvers.protocol import EvaluationSpec
-from dask_dml._topologies.membership import (
+from dask_dml._distributed.topologies.membership import (
     RENDEZVOUS,
     OnBlock,
     Program,
@@ -21,6 +18,9 @@ from dask_dml._topologies.membership import (
     Spawn,
     Until,
 )
+from dask_dml._engine.data_summary import EncodedBlock
+from dask_dml._engine.solvers.linear_sums.request import Request
+from dask_dml._engine.solvers.protocol import EvaluationSpec
 from dask_dml._transport.message import Message
 from dask_dml._transport.rendezvous import Rendezvous
 from dask_dml.linear_model._asynchronous.block_gradients import BlockEvaluation

@@ -7,10 +7,10 @@ from collections.abc import Mapping, Sequence
 
 import numpy as np
 
+from dask_dml._distributed.topologies.membership import Registration, Trainer
 from dask_dml._engine.query import Block
-from dask_dml._numerics.loss.losses import Loss
-from dask_dml._solvers.newton import Newton
-from dask_dml._topologies.membership import Registration, Trainer
+from dask_dml._engine.solvers.newton import Newton
+from dask_dml._math.loss.losses import Loss
 from dask_dml._transport.message import Message
 from support.queries import encoded_block
 from support.simulation.programs import SimulatedNetwork, SimulatedProcess

@@ -1,0 +1,1 @@
+"""Arithmetic on one block, which knows nothing of clusters: losses, matrices and C++ kernels."""

@@ -1,1 +1,0 @@
-"""Arithmetic on one block, which knows nothing of clusters: losses, matrices and BLAS."""

@@ -1,1 +1,0 @@
-"""Data at rest: our `zarr` format, datasets of several `parties`, and saved `models`."""

@@ -1,1 +1,0 @@
-"""Raw tables: `readers` opens their files, and `encoding` turns their columns into features."""
