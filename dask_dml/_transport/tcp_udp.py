@@ -198,6 +198,8 @@ class TCPTransport(Transport):
             logger.warning("%s ended a connection: %s", self.address, error)
         except OSError as error:
             logger.info("a connection to %s ended: %s", self.address, error)
+        except Exception:
+            logger.exception("the handler of %s failed", self.address)
         finally:
             self._close_connection(accepted)
 

@@ -289,7 +289,7 @@ class BoostingBlockState(TreeBlockState):
         with np.errstate(over="ignore"):  # `BoostingSums.choose_scales` reports that.
             largest = np.outer(weight, [1.0, _MAX_LOG_LOSS_HESSIAN]).astype(np.float32)
         counts = np.zeros((2, kernels.N_EXPONENTS), np.int64)
-        kernels.count_exponents(largest.ravel().view(np.int32), counts)
+        kernels.count_exponents(largest.ravel(), counts)
         return counts
 
     @property

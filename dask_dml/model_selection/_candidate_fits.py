@@ -66,7 +66,7 @@ def map_metadata(
 class _SplitInput:
     """Gives its training set for the indices [0], and its test set for [1].
 
-    scikit-learn converts a split to arrays, so we cannot hand it the selections themselves.
+    scikit-learn converts a split to arrays, and cannot select the rows of a Dask DataFrame.
     """
 
     def __init__(self, split: Split, n_rows: int, data: object) -> None:
@@ -99,9 +99,9 @@ class CandidateFit:
         """Fit and score the candidate on its own, with scikit-learn's code."""
         train, test = self.split
         options = self.options | {"train": train, "test": test, "scorer": self.scorer}
-        if not isinstance(train, Selection):
+        if not (isinstance(train, Selection) or self.is_lazy):
             return fit_and_score(self.estimator, self.X, self.y, **options)
-        n_rows = sum(train.row_chunks)
+        n_rows = sum(train.row_chunks) if isinstance(train, Selection) else count_samples(self.X)
         wrap = partial(_SplitInput, self.split, n_rows)
         options |= {"train": [0], "test": [1]}
         for name in ("fit_params", "score_params"):

@@ -35,8 +35,8 @@ FLEET = Fleet(4, 8e9)
 @pytest.mark.parametrize(
     ("source", "fleet", "needs_rows", "is_together", "why"),
     [
-        (NARROW, FLEET, "", True, "sends 0.12 GB and 50 rounds of scores 2.4 GB, so rows are"),
-        (NARROW, Fleet(1, 8e9), "", True, "sends 0 GB and 50 rounds of scores 0 GB, so rows are"),
+        (NARROW, FLEET, "", True, "114.44 MiB and 50 rounds of scores 2.24 GiB, so rows are"),
+        (NARROW, Fleet(1, 8e9), "", True, "sends 0 B and 50 rounds of scores 0 B, so rows are"),
         (WIDE, FLEET, "", False, "so columns stay where they are"),
         (WIDE, FLEET, "Ridge(solver='newton')", True, "as Ridge(solver='newton') needs"),
         (grid(20_000, 1, 8, 4e9, is_held=False), Fleet(2, 2e9), "", False, "rows are too large"),

@@ -15,7 +15,7 @@ from support.tables import count_reads
 import dask_dml as dml
 from dask_dml._data.encoding import high_cardinality, summaries, summarize
 from dask_dml._data.encoding.credibility import Credibility
-from dask_dml._data.values import dtypes
+from dask_dml._data.values import factorized
 from dask_dml.ensemble import HistGradientBoostingClassifier, HistGradientBoostingRegressor
 from dask_dml.errors import DataError, IncompatibleError
 from dask_dml.linear_model import LogisticRegression, Ridge
@@ -99,13 +99,13 @@ def test_folds_depend_on_neither_partitions_nor_order(batch_bytes, monkeypatch):
 @pytest.fixture
 def n_factorized_rows(monkeypatch):
     n_factorized_rows = []
-    encode_names = dtypes.encode_text
+    encode_names = factorized.encode_text
 
     def count_and_encode(text):
         n_factorized_rows.append(len(text))
         return encode_names(text)
 
-    monkeypatch.setattr(dtypes, "encode_text", count_and_encode)
+    monkeypatch.setattr(factorized, "encode_text", count_and_encode)
     return n_factorized_rows
 
 

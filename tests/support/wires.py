@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import random
 import threading
 from collections.abc import Callable
@@ -47,9 +48,19 @@ class MemoryNetwork:
         n_copies = 1 + (self.random.random() < self.duplicates)
         for _ in range(n_copies * (self.random.random() >= self.loss)):
             copy = decode_message(frame)
-            timer = threading.Timer(self.random.uniform(0, self.delay_s), deliver, [copy])
+            timer = threading.Timer(
+                self.random.uniform(0, self.delay_s), _log_errors, [deliver, copy]
+            )
             timer.daemon = True
             timer.start()
+
+
+def _log_errors(deliver: Callable[[Message], object], message: Message) -> None:
+    """Real transports also outlive a handler that fails."""
+    try:
+        deliver(message)
+    except Exception:
+        logging.getLogger(__name__).exception("a handler failed at %r", message.kind)
 
 
 class MemoryWire:

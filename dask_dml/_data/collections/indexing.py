@@ -250,8 +250,8 @@ class RowLocations(NamedTuple):
     order: NDArray[np.int32] | None
 
 
-# An empty slice of the first block, which keeps the columns.
 _LENGTHS = "_dml_lengths"
+# An empty slice of the first block, which keeps the columns.
 _NO_ROWS = RowLocations(blocks=[0], selections=[slice(0)], order=None)
 
 

@@ -26,6 +26,8 @@ from sklearn.tree import DecisionTreeClassifier
 from zarr.storage import MemoryStore
 
 import dask_dml as dml
+from dask_dml import model_selection
+from dask_dml._data.collections.indexing import take
 from dask_dml._data.inputs.rows import open_rows
 from dask_dml.ensemble import HistGradientBoostingClassifier
 from dask_dml.errors import DataError
@@ -355,7 +357,7 @@ def test_a_dask_frame_with_numbered_columns_is_ingested():
 
 
 @pytest.mark.slow
-def test_scikit_learn_splits_every_kind_of_rows():
+def test_scikit_learns_folds_split_every_kind_of_rows():
     X = PLAIN.astype(float)
     y = pd.Series(np.sin(COUNT) + COUNT, name="y")
     frame = dd.from_pandas(X.assign(y=y), npartitions=4)
@@ -368,10 +370,11 @@ def test_scikit_learn_splits_every_kind_of_rows():
     cv = KFold(3, shuffle=True, random_state=0)
     expected = cross_val_score(Ridge(), X, y, cv=cv)
     for kind, rows in kinds.items():
-        found = cross_val_score(Ridge(), *rows, cv=cv)
+        score = model_selection.cross_val_score if kind == "dask frame" else cross_val_score
+        found = score(Ridge(), *rows, cv=cv)
         np.testing.assert_allclose(found, expected, rtol=1e-7, err_msg=kind)
         y_given = dataset.y if rows[1] is None else rows[1]
-        found = cross_val_score(Ridge(), rows[0], y_given, cv=cv, scoring="r2")
+        found = score(Ridge(), rows[0], y_given, cv=cv, scoring="r2")
         np.testing.assert_allclose(found, expected, rtol=1e-7, err_msg=f"{kind}, r2")
     search = GridSearchCV(Ridge(), {"alpha": [0.1, 1e6]}, cv=2).fit(dataset)
     assert search.best_params_ == {"alpha": 0.1}
@@ -381,10 +384,10 @@ def test_scikit_learn_splits_every_kind_of_rows():
 def test_rows_of_a_dask_frame_keep_the_order_of_a_target_in_memory():
     frame = dd.from_pandas(PLAIN.astype(float), npartitions=4)
     rows = np.random.default_rng(0).permutation(N)[:37]
-    pd.testing.assert_frame_equal(frame.take(rows).compute(), PLAIN.astype(float).take(rows))
+    pd.testing.assert_frame_equal(take(frame, rows).compute(), PLAIN.astype(float).take(rows))
     cv = ShuffleSplit(3, test_size=0.4, random_state=0)
     expected = cross_val_score(LogisticRegression(), PLAIN.astype(float), LATE, cv=cv)
-    found = cross_val_score(LogisticRegression(), frame, np.asarray(LATE), cv=cv)
+    found = model_selection.cross_val_score(LogisticRegression(), frame, np.asarray(LATE), cv=cv)
     np.testing.assert_allclose(found, expected)
 
 
@@ -395,7 +398,7 @@ def test_scorers_take_predictions_for_a_dask_frame():
     y = frame["late"]
     model = LogisticRegression()
     expected = cross_val_score(model, PLAIN.astype(float), LATE, cv=3, scoring="f1")
-    found = cross_val_score(model, X, y, cv=3, scoring="f1", error_score="raise")
+    found = model_selection.cross_val_score(model, X, y, cv=3, scoring="f1", error_score="raise")
     np.testing.assert_allclose(found, expected)
     assert accuracy_score(LATE, model.fit(X, y).predict(X)) == model.score(X, y)
 
@@ -419,7 +422,7 @@ def test_predicted_text_labels_can_be_written_to_parquet(model, tmp_path):
 
 
 @pytest.mark.slow
-def test_frames_can_be_split_if_an_estimator_is_imported_first():
+def test_workers_start_without_importing_frames():
     """Importing dask.dataframe takes long, so workers do not import it at start-up."""
     program = """
 import importlib, sys
@@ -429,7 +432,6 @@ for name in FIRST_IMPORTED:
 assert "dask.dataframe" not in sys.modules
 from dask_dml.linear_model import Ridge
 import dask.dataframe
-assert hasattr(dask.dataframe.DataFrame, "take")
 assert not [each for each in sys.meta_path if "dask_dml" in type(each).__module__]
 """
     subprocess.run([sys.executable, "-c", program], check=True)

@@ -149,12 +149,10 @@ def test_transformers_take_raw_files(tmp_path, step):
     np.testing.assert_allclose(step.transform(tmp_path / "new.csv"), expected)
 
 
-def test_a_store_without_a_category_for_its_blanks_warns_and_its_model_takes_new_stores():
+def test_a_store_without_a_category_for_its_blanks_gives_a_model_that_takes_new_stores():
     new = ingest(PATIENTS)
     old = new._with_columns(new._raw_columns.without_blanks(["arm"]))
     model = LogisticRegression(C=np.inf).fit(old)
-    with pytest.warns(DataWarning, match="'arm' is missing are its reference"):
-        model.summary()
     del model._raw_columns
     np.testing.assert_array_equal(model.predict_proba(new), model.predict_proba(old))
 

@@ -95,7 +95,7 @@ def test_all_values_come_back(folder):
 def test_chunks_on_a_file_server_are_not_mapped(folder, monkeypatch, anywhere):
     """If the server failed, reading the map would kill the worker instead of raising an error."""
     dataset = open_dataset(folder)
-    monkeypatch.setattr("dask_dml._data.zarr.store.mmap", None)
+    monkeypatch.setattr("dask_dml._data.zarr.chunks.mmap", None)
     np.testing.assert_array_equal(dataset.X.compute(), X)
 
 

@@ -16,6 +16,7 @@ from support.clinics import SITES, open_clinics
 from support.study import run_study
 
 import dask_dml as dml
+from dask_dml._call.runtime.study import get_site
 from dask_dml._tools.study.exit import _PREFIX_BYTES, Exit, Topic
 from dask_dml._tools.study.link import Link
 from dask_dml._tools.study.masks import ShareFormat
@@ -41,7 +42,7 @@ def clinics(tmp_path_factory):
 
 
 def get_party():
-    return dml._runtime.study.get_site().exit.party
+    return get_site().exit.party
 
 
 def scale(ds):
@@ -267,7 +268,7 @@ def test_a_member_that_tells_sites_apart_is_noticed_and_gets_no_further_sums(cli
     values = [np.ones(2)]
 
     def main(ds):
-        site_exit = dml._runtime.study.get_site().exit
+        site_exit = get_site().exit
         topic = Topic("a sum", dict.fromkeys(SITES, 100))
         return [site_exit.add(topic, values) for _ in range(2)]
 
@@ -281,7 +282,7 @@ def test_a_member_that_tells_sites_apart_is_noticed_and_gets_no_further_sums(cli
 
 
 def add_many(ds):
-    site_exit = dml._runtime.study.get_site().exit
+    site_exit = get_site().exit
     values = np.arange(-20_000, 20_000, dtype=np.int32) * (1 + SITES.index(get_party()))
     totals = [site_exit.add(Topic("a sum", dict.fromkeys(SITES, 100)), [values]) for _ in range(2)]
     return totals[-1][0], site_exit.summarize()["n_bytes"] / (2 * values.nbytes)

@@ -157,8 +157,8 @@ void copy_as_floats(View<const T> items, Index start, View<double> out) {
 }
 
 // Count the exponents of interleaved gradients and hessians.
-void count_exponents(View<float> derivatives, View<int64_t, 2> counts) {
-    const View<int32_t> bits = derivatives.reinterpret<int32_t>();
+void count_exponents(View<const float> derivatives, View<int64_t, 2> counts) {
+    const View<const int32_t> bits = derivatives.reinterpret<const int32_t>();
     require_shape("counts", counts, {2, N_EXPONENTS});
     // Neighbors often have the same exponent. With a table each, they do not wait for each other.
     constexpr Index n_tables = 8;
@@ -379,7 +379,7 @@ void bind_gradients(Module& module) {
         "quantize_gradients", "contributions, first, seed, scales"
     );
     module.add_kernel<add_boosting_sums>("add_boosting_sums", "total, added");
-    module.add_kernel<count_exponents>("count_exponents", "bits, counts");
+    module.add_kernel<count_exponents>("count_exponents", "derivatives, counts");
 }
 
 }  // namespace dml
