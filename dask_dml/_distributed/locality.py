@@ -200,7 +200,7 @@ def arrange(source: DaskSource, fleet: Fleet, needs_rows: str) -> Arrangement:
         raise IncompatibleError(
             f"{needs_rows} needs whole rows, but one row of {grid} takes "
             f"{format_bytes(int(largest_nbytes))} and a worker has "
-            f"{format_bytes(fleet.memory_bytes)}: "
+            f"{format_bytes(int(fleet.memory_bytes))}: "
             f"{advise_rechunking(nbytes / sum(source.row_chunks))}. Most linear models also "
             "work on column chunks, with solver='lbfgs'"
         )

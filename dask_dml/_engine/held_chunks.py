@@ -1,4 +1,11 @@
-"""The chunks that a process holds for a fit, and how a query gets its blocks from them."""
+"""The chunks that a process holds for a fit, and how a query gets its blocks from them.
+
+On a cluster, a `HeldChunk` is the result of one task, so Dask tracks, copies and recomputes it like
+any other. But Dask can spill only its name: the rows belong to the process's `BufferManager`. When
+that evicts them, rows and the values of steps go to files with checksums. The states of trees
+change in every query, so they are mapped from a file and updated in place. Data that the user has
+persisted stays with Dask.
+"""
 
 from __future__ import annotations
 

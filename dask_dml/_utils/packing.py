@@ -7,6 +7,10 @@ and threads take turns to import what their tasks need. Packing also lets a part
 Python locks each module separately. If two threads enter a package like scikit-learn or pandas at
 different modules, each can end up waiting for the other. Python then raises `_DeadlockError`, or
 hands one of them a partially initialized module.
+
+A worker imports the module of every class in its tasks, and scikit-learn with pandas would double
+its size. So queries live apart from their estimators, in modules that import neither. On workers,
+use `unpickle` instead of `pickle.loads`.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 A tree takes about a dozen requests for histograms. Here the kernel makes these itself, and for
 boosting goes on with further iterations for a few milliseconds. That gives the same trees.
+
+The kernel returns after 0.25 s or a level, whichever is longer, so Ctrl-C does not wait long. Each
+iteration is still reported as a round, with an equal share of the call's time. Callbacks,
+checkpoints and early stopping see them one by one, and those after a stop are dropped.
 """
 
 from __future__ import annotations

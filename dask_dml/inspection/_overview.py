@@ -266,9 +266,8 @@ def _draw_histogram(
         return np.full(len(sample), -1)
     values = np.clip(values, -_MAX_DRAWN, _MAX_DRAWN)
     edges = np.linspace(values.min(), values.max(), _N_BARS + 1)
-    if np.all(
-        np.floor(values) == values
-    ):  # Bars of unequal numbers of whole values would look like a comb.
+    are_whole = np.all(np.floor(values) == values)
+    if are_whole:  # Bars of unequal numbers of whole values would look like a comb.
         step = np.ceil((values.max() - values.min() + 1) / _N_BARS)
         edges = values.min() + step * np.arange((values.max() - values.min()) // step + 2)
     bars = np.searchsorted(edges[1:-1], values, side="right")

@@ -9,6 +9,8 @@ To review the guarantee, read these in order:
 4. `PrivateModel.fit` gives the solver nothing but the gate.
 
 `_solver` and the rest of `_features` only post-process noisy sums.
+
+The ledger is kept out of checkpoints, since restoring one would erase later spending.
 """
 
 from dask_dml._utils.lazy_import import attach_stub

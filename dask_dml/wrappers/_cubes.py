@@ -2,6 +2,10 @@
 
 No coordinate is ever stacked, so the client holds nothing for each sample. Workers import this
 module, which therefore imports xarray and pandas only where it needs them.
+
+A `Layout` says which values make up a row, and a `RowFilter` which rows and columns the estimator
+gets. The filter depends on all labeled rows, so a fit caches them as a search does, and the cube is
+still read only once.
 """
 
 from __future__ import annotations

@@ -5,6 +5,8 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 from figures import DOCS, Contender, Part, format_contenders, format_table, load_parts
 
 PAGE = DOCS / "background/performance_figures.md"
@@ -68,14 +70,31 @@ NAMES = [name for names in SECTIONS.values() for name in names]
 def format_page(parts: dict[str, Part]) -> str:
     """Format the sections that have results in Markdown."""
     blocks = ["<!-- Written by tests/benchmarks/page.py. Do not edit. -->"]
+    ((machine, _),) = Counter(_split_stamp(part)[2] for part in parts.values()).most_common(1)
+    blocks.append(f"Unless a section names another machine, it was measured on: {machine}.")
     for heading, names in SECTIONS.items():
         measured = [parts[name] for name in names if name in parts]
         if measured:
-            blocks += _format_section(heading, measured)
+            blocks += _format_section(heading, measured, machine)
     return "\n\n".join(blocks) + "\n"
 
 
-def _format_section(heading: str, parts: list[Part]) -> list[str]:
+def _split_stamp(part: Part) -> list[str]:
+    """Return the arguments of a benchmark's command, its day and its machine."""
+    command, day, machine = part.measured.split(", ", 2)
+    return [command.strip("`").partition("run.py ")[2], day, machine]
+
+
+def _format_stamps(parts: list[Part], usual_machine: str) -> str:
+    arguments_by_run: dict[str, list[str]] = {}
+    for arguments, day, machine in map(_split_stamp, parts):
+        run = day if machine == usual_machine else f"{day}, {machine}"
+        arguments_by_run.setdefault(run, []).append(f"`{arguments}`")
+    runs = [f"{', '.join(arguments)} ({run})" for run, arguments in arguments_by_run.items()]
+    return f"Benchmarks: {'; '.join(runs)}."
+
+
+def _format_section(heading: str, parts: list[Part], usual_machine: str) -> list[str]:
     blocks = [f"### {heading}"]
     if heading == LINEAR:
         # Their figures only repeat the contenders' times, once for each target.
@@ -88,7 +107,7 @@ def _format_section(heading: str, parts: list[Part]) -> list[str]:
     blocks.append(format_table(header, rows))
     for part in parts:
         blocks += format_contenders(part.contenders)
-    return [*blocks, "Measured by:", "\n".join(f"- {part.measured}" for part in parts)]
+    return [*blocks, _format_stamps(parts, usual_machine)]
 
 
 def _compare_with_fastest(ours: Contender, *peers: Contender) -> tuple[str, ...]:

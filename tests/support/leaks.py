@@ -40,10 +40,8 @@ CONDITIONS = {"yes", "no", COMPUTED, COPIED, COMPUTED_AND_COPIED, EVALUATED, HAS
 @cache
 def read_allowances():
     """Map (layout, kind of data, "client" or "party") to the conditions under which it arrives."""
-    page = (Path(__file__).parents[2] / "docs" / "distributed/federated-learning.md").read_text(
-        "utf-8"
-    )
-    section = page.split("\n## What the parties learn\n")[1].split("\n## ")[0]
+    page = Path(__file__).parents[2] / "docs/distributed/disclosure.md"
+    section = page.read_text("utf-8").split("\n## ")[0]
     rows = re.findall(r"^\| \*\*(.+?)\*\*.*? \| (\w+) \| (.+) \| (.+) \|$", section, re.MULTILINE)
     allowances = {}
     for kind, layouts, *cells in rows:

@@ -8,4 +8,7 @@
   job has an `output`, the state goes to storage, and so do the status, the log and the model.
 
 `messages` has what the three send each other.
+
+If a distant client ran the training loop, hundreds of rounds would each cross its link twice. The
+scheduler keeps track of the jobs, because no other process outlasts both client and workers.
 """

@@ -88,7 +88,7 @@ class RowRange:
     stop: int | None
 
 
-WHOLE = RowRange(0, None)
+WHOLE: RowRange = RowRange(0, None)
 
 
 class ChunkSlice(NamedTuple):

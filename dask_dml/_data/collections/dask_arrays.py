@@ -135,7 +135,7 @@ def _check_joined_chunks_fit(X: da.Array) -> None:
             raise IncompatibleError(
                 f"this call needs whole rows, but X is chunked along its columns. Joining them "
                 f"makes chunks of {format_bytes(int(nbytes))}, which are too large for the "
-                f"{format_bytes(worker.memory.limit_bytes)} of {worker.name}: "
+                f"{format_bytes(int(worker.memory.limit_bytes))} of {worker.name}: "
                 f"{advise_rechunking(nbytes / max(X.chunks[0]))}"
             )
 

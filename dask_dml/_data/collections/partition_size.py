@@ -102,7 +102,7 @@ def _check(estimates: Iterator[_ReadEstimate]) -> None:
         if needed_bytes > limit_bytes and not estimate.is_filtered:
             raise IngestError(
                 "a file is too large for workers with a memory limit of "
-                f"{format_bytes(limit_bytes)}: {estimate.explain()}. Or start workers with "
+                f"{format_bytes(int(limit_bytes))}: {estimate.explain()}. Or start workers with "
                 f"memory_limit='{format_bytes(int(2 * needed_bytes))}' or more each"
             )
         record_large_input(estimate.name, estimate.explain())

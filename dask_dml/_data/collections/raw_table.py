@@ -1,4 +1,9 @@
-"""What a dataset needs, besides its features, to give back the table that it was made from."""
+"""What a dataset needs, besides its features, to give back the table that it was made from.
+
+The features hold the numbers and categories. A `RawTable` has the dtypes of the source, and a Dask
+array for each other column, which selections and joins carry along like y. `dataset.X` raises if
+such a column is no feature, so nothing can overlook it; code that only moves rows uses `_matrix`.
+"""
 
 from __future__ import annotations
 

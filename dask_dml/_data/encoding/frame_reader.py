@@ -34,8 +34,8 @@ from dask_dml._utils.typing import Array
 
 # Numeric columns are read in tiles of about this many values, which stay in the CPU cache.
 _TILE_VALUES = 2**17
-_LINE_VALUES = 8
-_COPIED_ROWS = 2**12
+_LINE_VALUES = 8  # in a line of that cache
+_COPIED_ROWS = 2**12  # A tile is transposed in pieces of so many rows.
 
 
 class RowHashes(NamedTuple):

@@ -13,6 +13,11 @@
 
 Callers say what they want done, and each class knows how to do it. All have `features`, `map`,
 `map_raw`, `to_dask_array` and `load`, which `Lazy` describes.
+
+The one question that a caller may ask is `is_lazy`, which narrows the type for mypy. If you need
+another operation, add it here, and no `isinstance` to a model. `Rows.X` has the type `object`, so
+mypy rejects code that assumes a kind. The layers below convert and store the collections, and so
+still know them by type.
 """
 
 from __future__ import annotations

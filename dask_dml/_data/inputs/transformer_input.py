@@ -3,6 +3,9 @@
 A transformer does not ask which kind it has. It calls `fit`, `fit_transform` or `transform` of the
 input, which calls back the transformer's method for that kind, such as ``_fit_in_memory`` or
 ``_fit_table``. `set_output.py` is the way out.
+
+No statistics pass between the steps of a pipeline: each reads the rows that it gets, so no step can
+misfit the next.
 """
 
 from __future__ import annotations

@@ -1,4 +1,10 @@
-"""Reads CSV and Parquet files as Dask DataFrames, for all functions that accept raw tables."""
+"""Reads CSV and Parquet files as Dask DataFrames, for all functions that accept raw tables.
+
+CSV files are parsed once before any pass. Dask needs the dtypes and the divisions at once, and the
+last row may turn a column of numbers into text, so only a guess could do without that scan.
+Parquet's dictionaries are kept only in columns that were written as categorical, because the same
+partitions serve the user's own code, which expects strings.
+"""
 
 from __future__ import annotations
 

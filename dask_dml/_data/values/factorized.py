@@ -1,4 +1,8 @@
-"""A column as codes and distinct names, which is computed once for all who need its categories."""
+"""A column as codes and distinct names, which is computed once for all who need its categories.
+
+Comparing strings is slow, so the hash that gives a row its fold, the counts and all encoders of a
+column share this result. A categorical or an Arrow dictionary brings its codes along.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,10 @@
 
 It is JSON, since pandas copies ``attrs`` in most operations, and writes them to Parquet. Containers
 other than DataFrames have it as an attribute. Steps of other libraries may drop it.
+
+A pipeline hands on only the features, but trees must know the validation rows, the features that
+would evade a constraint, and whether a warm start is safe. If the record is lost,
+`encoded_features` asks the running pipeline.
 """
 
 from __future__ import annotations

@@ -9,4 +9,7 @@ To review what can leave a site, read in this order:
    the description of a store.
 5. `disclosure` refuses selections, weights and columns whose totals would reveal too much.
 6. `site` and `executor` connect these to the rest of the package.
+
+Every site runs the same solver. The other sites' stores are stand-ins that have only shapes, so no
+estimator has a twin. To let a new class of answers leave, add it to `DECLARATIONS` in `answers`.
 """

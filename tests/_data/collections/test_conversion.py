@@ -137,12 +137,12 @@ def test_a_missing_value_is_named_by_its_column(holder):
 def test_columns_that_are_not_numeric_are_named_with_a_remedy(odd, word, lazy):
     frame = pd.DataFrame({"x": [1.0, 2.0], "odd one": odd})
     given = dd.from_pandas(frame, npartitions=1) if lazy else frame
-    for take in (
+    for call in (
         lambda X: Ridge().fit(X, [0, 1]),
         lambda X: dml.write_dataset(MemoryStore(), X, [0, 1]),
     ):
         with pytest.raises(DataError, match=rf"not numeric: 'odd one' \({word}.*encode or drop"):
-            take(given)
+            call(given)
 
 
 LABELS = {

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime as dt
+import warnings
 from pathlib import Path
 
 import dask
@@ -397,3 +398,19 @@ def test_the_warning_comes_with_the_result_if_dask_fuses_files(tmp_path, plans):
     assert predictions.optimize().npartitions < frame.npartitions
     with pytest.warns(UserWarning, match="'plan': only unseen categories.* in 60 rows"):
         predictions.compute()
+
+
+def test_all_unreadable_values_are_counted_also_if_each_is_different():
+    vectorizer = TableVectorizer().fit(pd.DataFrame({"amount": np.linspace(0.0, 9.0, N)}))
+    amounts = ["1.5"] * 700 + [f"bad{i}" for i in range(300)] + ["NA"] * 50
+    with pytest.warns(dml.errors.DataWarning, match=r"\b300 of 1,?050\b"):
+        vectorizer.transform(pd.DataFrame({"amount": amounts}))
+
+
+@pytest.mark.parametrize("n_numbers", [100, 30_000])
+def test_numbers_among_many_words_count_only_if_they_are_most_of_the_column(n_numbers):
+    values = [f"word{i}x" for i in range(1_100)] + [f"{i}.5" for i in range(n_numbers)]
+    table = pd.DataFrame({"mixed": values * 4})
+    with warnings.catch_warnings(action="ignore"):
+        became = TableVectorizer().fit(table).describe().loc["mixed", "became"]
+    assert (became == "number") == (n_numbers > 1_100)
