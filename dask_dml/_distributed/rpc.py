@@ -44,6 +44,7 @@ from dask_dml._utils.compat.distributed import (
     is_connected,
     loads,
     read_result,
+    refresh_handlers,
     task_pool,
 )
 from dask_dml._utils.compat.stdlib import wait
@@ -233,6 +234,7 @@ def serve_rpcs(worker: Worker, run_id: str) -> None:
         return await handle_rpc(worker, RoundRequest(*call))
 
     handler = worker.handlers.setdefault("dml_call", dml_call)
+    refresh_handlers(worker)
     # The runs are recorded on the handler, where `RPCClient.close` finds them without an import.
     vars(handler).setdefault("runs", set()).add(run_id)
 

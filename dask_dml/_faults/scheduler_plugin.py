@@ -42,7 +42,13 @@ from dask_dml._faults.watched_workers import WatchedWorkers
 from dask_dml._faults.worker_plugins import FAILURES_TOPIC, Helpers, remove_handlers
 from dask_dml._transport.message import decode_message, encode_message
 from dask_dml._transport.rendezvous import Rendezvous
-from dask_dml._utils.compat.distributed import dumps, get_worker_python, heartbeat_interval, loads
+from dask_dml._utils.compat.distributed import (
+    dumps,
+    get_worker_python,
+    heartbeat_interval,
+    loads,
+    refresh_handlers,
+)
 from dask_dml._utils.objects import without_none
 from dask_dml._utils.version import __version__
 from dask_dml.errors import ClusterError
@@ -101,6 +107,7 @@ class FaultMonitor(SchedulerPlugin):
             name: getattr(self, name) for name in dir(self) if name.startswith("dml_")
         }
         scheduler.handlers.update(self._handlers)
+        refresh_handlers(scheduler)
         self._probe_loop = helpers.spawn(self._connections.run())
         self._loop.start()
         self._schedule_uninstall()

@@ -30,6 +30,7 @@ from dask_dml._utils.compat.distributed import (
     dumps,
     in_loop,
     keep_nanny_running,
+    refresh_handlers,
 )
 from dask_dml._utils.functions import CallOnLoad
 from dask_dml._utils.packing import FIRST_IMPORTED, packed_import
@@ -250,6 +251,7 @@ class NannyHelper(NannyPlugin):
         self._nanny = nanny
         self._handlers = {"dml_inspect": self.inspect_worker, "dml_restart": self.restart_worker}
         nanny.handlers.update(self._handlers)
+        refresh_handlers(nanny)
         self._reporting = run_in_background(self._report_stops(), self._report_failure)
 
     def teardown(self, nanny: Nanny) -> None:
@@ -373,6 +375,7 @@ class WorkerHelper(WorkerPlugin):
             "dml_state": self.read_status,
         }
         worker.handlers.update(self._handlers)
+        refresh_handlers(worker)
         watch = PreemptionWatch(
             # Dask parses the value "none" of an environment variable as None.
             dask.config.get("dml.preemption.provider", "auto") or "none",
@@ -423,6 +426,7 @@ def remove_handlers(
     for name, handler in handlers.items():
         if server.handlers.get(name) == handler:
             del server.handlers[name]
+            refresh_handlers(server)
 
 
 def ensure_plugin(worker: Worker, name: str, make: Callable[[], Plugin]) -> Plugin:

@@ -55,6 +55,7 @@ from dask_dml._utils.compat.distributed import (
     dumps,
     get_worker_python,
     loads,
+    refresh_handlers,
     run_on_worker,
 )
 from dask_dml._utils.compat.scheduler import disconnect_client
@@ -231,6 +232,7 @@ class JobBoard(SchedulerPlugin):
         self._tasks: set[asyncio.Task[object]] = set()
         handlers = {name: getattr(self, name) for name in dir(self) if name.startswith("dml_job_")}
         scheduler.handlers.update(handlers)
+        refresh_handlers(scheduler)
 
     # -- hooks of the scheduler -------------------------------------------------------------
 
@@ -621,6 +623,7 @@ class JobBoard(SchedulerPlugin):
         self._abandoned.clear()
         # The other handlers stay, or Dask would log a traceback for each late request.
         del self._scheduler.handlers["dml_job_submit"]
+        refresh_handlers(self._scheduler)
 
     async def _run(self, job: _JobState) -> None:
         """Drive a job until it ends, and then stop whatever a cancellation has left running."""

@@ -14,7 +14,7 @@ from tornado.web import Application, RequestHandler
 
 from dask_dml._call.monitoring.job_list import JobList
 from dask_dml._faults.fault_events import FAULTY, STEPS_TOPIC, TOPIC, WARNING_KINDS
-from dask_dml._utils.compat.distributed import extend_metrics
+from dask_dml._utils.compat.distributed import extend_metrics, refresh_handlers
 from dask_dml._utils.compat.scheduler import add_to_menus
 from dask_dml._utils.html.rendering import render
 from dask_dml._utils.version import __version__
@@ -289,6 +289,7 @@ class DashboardPlugin(SchedulerPlugin):
         self._responses: dict[tuple[str, str], str] = {}  # by format and selected fit
         self._cached_s = 0.0
         scheduler.handlers["dml_fit"] = self.dml_fit
+        refresh_handlers(scheduler)
         self._add_routes(scheduler.http_application)
         extend_metrics(scheduler, self._render_metrics)
 

@@ -833,3 +833,8 @@ async def run_on_cluster_scheduler(
         lambda _: cluster.scheduler_comm, "", "run_function", limit_s, **message
     )
     return _unpack_reply(reply)
+
+
+def refresh_handlers(server: object) -> None:
+    """Make changes to a server's ``handlers`` take effect; Dask caches them from 2027.1 on."""
+    getattr(server, "_get_handler_cache", {}).clear()

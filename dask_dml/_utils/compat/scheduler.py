@@ -11,7 +11,7 @@ from dask.typing import Key
 from distributed import Scheduler
 from distributed.active_memory_manager import ActiveMemoryManagerPolicy, ReduceReplicas
 
-from dask_dml._utils.compat.distributed import TaskState, WorkerState, monotonic
+from dask_dml._utils.compat.distributed import TaskState, WorkerState, monotonic, refresh_handlers
 from dask_dml._utils.compat.versions import internals_of, require_attributes
 
 with internals_of("distributed"):
@@ -50,12 +50,14 @@ def raise_adaptive_target(scheduler: Scheduler, get_minimum: Callable[[Scheduler
     # Most clusters call the handler, but dask-gateway calls the method.
     vars(scheduler)["adaptive_target"] = adaptive_target
     scheduler.handlers["adaptive_target"] = adaptive_target
+    refresh_handlers(scheduler)
 
 
 def restore_adaptive_target(scheduler: Scheduler) -> None:
     """Undo `raise_adaptive_target`."""
     del vars(scheduler)["adaptive_target"]
     scheduler.handlers["adaptive_target"] = scheduler.adaptive_target
+    refresh_handlers(scheduler)
 
 
 def renew_unrunnable(scheduler: Scheduler, resource: str) -> None:

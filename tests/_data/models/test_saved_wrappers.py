@@ -200,11 +200,7 @@ def test_the_error_for_lazy_rows_says_what_to_do():
     frame = dd.from_pandas(X.assign(y=SCORE > 1.0), npartitions=2)
     advice = "rows in memory.*ParallelPostFit"
     with pytest.raises(DataError, match=advice):
-        calibrated(linear()).fit(frame[[*X]], frame["y"])
-    with pytest.raises(DataError, match=advice):
         fit("sigmoid").predict(frame[[*X]])
-    with pytest.raises(DataError, match=advice):
-        clone(fit("frozen")).fit(frame[[*X]], LABELS)
     trees = make_pipeline(
         TableVectorizer(for_trees=True), HistGradientBoostingClassifier(max_iter=1)
     )

@@ -21,6 +21,7 @@ import dask_dml as dml
 from dask_dml._faults.scheduler_plugin import FaultMonitor
 from dask_dml._faults.shortage import ShortageTimer
 from dask_dml._tools.cli import main
+from dask_dml._utils.compat.distributed import refresh_handlers
 from dask_dml.errors import WorkerPackageError
 from dask_dml.linear_model import Ridge
 
@@ -61,6 +62,7 @@ def other_python_worker(client):
         worker.handlers["run"] = receive_code
         worker.handlers["plugin-add"] = receive_code
         worker.handlers["versions"] = report_versions
+        refresh_handlers(worker)
         with mock.patch("distributed.worker.get_versions", report_versions):
             return await worker
 
@@ -107,6 +109,7 @@ def test_such_a_scheduler_is_refused(client, name):
     receive_code = mock.Mock()
     scheduler.handlers["run_function"] = receive_code
     scheduler.handlers["register_scheduler_plugin"] = receive_code
+    refresh_handlers(scheduler)
     client.scheduler_comm.comm.remote_info["python"] = (3, 5, 1)
     with pytest.raises(WorkerPackageError, match=r"the scheduler at \S+ has Python 3\.5, but"):
         CALLS[name](client)

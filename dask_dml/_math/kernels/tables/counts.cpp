@@ -82,7 +82,7 @@ Buffer<int32_t> order_keys(View<const uint64_t> keys) {
     constexpr Index max_inserted = 16;
     const int shift = __builtin_clzll(keys.size() | 1);
     const auto get_bucket = [=](Index i) { return keys[i] >> shift; };
-    const auto starts = zeros<int32_t>((UINT64_MAX >> shift) + 2);
+    const auto starts = zeros<int32_t>(static_cast<Index>(UINT64_MAX >> shift) + 2);
     for (Index i = 0; i < keys.size(); i++) {
         starts[get_bucket(i)]++;
     }
