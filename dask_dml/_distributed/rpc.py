@@ -177,6 +177,7 @@ class RPCClient:
             runs = getattr(dask_worker.handlers.get("dml_call"), "runs", set[str]())
             if runs == {run_id}:  # No other run needs the handler.
                 del dask_worker.handlers["dml_call"]
+                getattr(dask_worker, "_get_handler_cache", {}).clear()  # as `refresh_handlers`
             runs.discard(run_id)
 
         if is_connected(self._client):

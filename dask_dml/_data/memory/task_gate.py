@@ -45,6 +45,7 @@ from dask_dml._utils.compat.distributed import (
     hiding_leak_warnings,
     in_loop,
     is_executing,
+    merge_old_profiles,
     spill_results,
     start_ready_tasks,
 )
@@ -59,6 +60,8 @@ _SOURCE_BYTES = 2**28
 _INPUT_FACTOR = 2
 # Fewer of Dask's results are not worth spilling.
 _MIN_SPILLED_BYTES = 2**24
+# Each second of Dask's profile takes about 250 kB, so a worker keeps one for so much of its limit.
+_BYTES_PER_PROFILE_CYCLE = 2**24
 # The entry that we add to the state of Dask's local scheduler.
 _STATE_ENTRY = "dml-gate"
 # The call that has sent the task handles or raises these errors, so a worker need not log them.
@@ -202,6 +205,8 @@ class WorkerGate(WorkerPlugin):
     def _retry(self) -> None:
         if self._worker.status == Status.paused:  # Arrow frees memory only while it is being used.
             release_arrow_memory()
+        if limit_bytes := self._worker.memory_manager.memory_limit:
+            merge_old_profiles(self._worker, limit_bytes // _BYTES_PER_PROFILE_CYCLE)
         start_ready_tasks(self._worker)
         if not self._was_asked and self._turns.is_idle:
             self._turns.close()

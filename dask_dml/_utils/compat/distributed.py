@@ -10,6 +10,7 @@ import asyncio
 import logging
 import threading
 import time
+from collections import deque
 from collections.abc import (
     Callable,
     Collection,
@@ -51,7 +52,7 @@ with internals_of("dask"):
     from dask._task_spec import convert_legacy_graph
 
 with internals_of("distributed"):
-    from distributed import worker_state_machine
+    from distributed import profile, worker_state_machine
     from distributed.client import _current_client
     from distributed.deploy.spec import ProcessInterface
     from distributed.metrics import monotonic
@@ -584,6 +585,30 @@ def admitting_tasks(
         if is_latest:
             worker.state.__class__ = worker_state_machine.WorkerState
         start_ready_tasks(worker)
+
+
+def merge_old_profiles(worker: Worker, max_cycles: int) -> None:
+    """Merge the older half of each of a worker's profiles that is longer than ``max_cycles``.
+
+    Dask keeps a tree of sampled stacks for each of the last 1,000 seconds. No sample is lost here,
+    only the second in which it was taken.
+    """
+
+    def merge_by_task(*cycles: dict[str, Any]) -> dict[str, Any]:
+        return {
+            task: profile.merge(*(cycle[task] for cycle in cycles if task in cycle))
+            for task in set().union(*cycles)
+        }
+
+    def shorten(history: deque[tuple[float, Any]], merge: Callable[..., Any]) -> None:
+        if len(history) > max_cycles:
+            old = [history.popleft() for _ in range(len(history) - max_cycles // 2)]
+            times, cycles = zip(*old, strict=True)
+            history.appendleft((times[-1], merge(*cycles)))
+
+    shorten(worker.profile_history, profile.merge)
+    shorten(worker.profile_keys_history, merge_by_task)
+    shorten(worker.io_loop.profile, profile.merge)  # type: ignore[attr-defined]
 
 
 @contextmanager

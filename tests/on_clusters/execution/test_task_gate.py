@@ -104,6 +104,23 @@ def test_a_leak_is_reported_unless_a_call_is_within_its_memory(
     assert ("Unmanaged memory use is high" in caplog.text) == warns
 
 
+def test_dasks_profile_does_not_grow_with_the_length_of_a_call_and_keeps_its_samples():
+    options = {"n_workers": 1, "memory_limit": "4 GB", "dashboard_address": ":0"}
+    with Client(processes=False, **options) as client, dml.supervise():
+        (worker,) = client.cluster.workers.values()
+
+        async def sample_for_900_seconds():
+            for _ in range(900):
+                worker.profile_recent["count"] += 1
+                worker.profile_keys["read"]["count"] += 1
+                worker.cycle_profile()
+
+        client.sync(sample_for_900_seconds)
+        histories = worker.profile_history, worker.profile_keys_history
+        wait_until(lambda: max(map(len, histories)) < 250, "the profile is shorter")
+        assert client.profile()["count"] == client.profile(key="read")["count"] == 900
+
+
 def test_a_worker_without_the_package_can_load_the_plugin(monkeypatch):
     pickled = _pickle_gate()
     monkeypatch.setitem(sys.modules, "dask_dml._data.memory.task_gate", None)
