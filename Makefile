@@ -221,7 +221,7 @@ test-races: $(VENV)/.stamp-dev
 	PYTHONPATH="$(CURDIR)/$(RACES)" PYTHONSAFEPATH=1 OPENBLAS_NUM_THREADS=1 \
 	  TSAN_OPTIONS=halt_on_error=1:ignore_noninstrumented_modules=1 \
 	  setarch -R env LD_PRELOAD="$$(g++ -print-file-name=libtsan.so)" \
-	  $(BIN)/python -m pytest --capture=sys -m 'not soak' -k 'not forked' \
+	  $(BIN)/python -m pytest --capture=sys -m 'not soak and not fresh_process' -k 'not forked' \
 	  $(patsubst %,tests/ensemble/test_%.py,local_growth sparse forests)
 
 # $(call probe,PLATFORM,INSTRUCTION_SET). wine exits with status 0 even after a crash.

@@ -200,6 +200,7 @@ def test_timestamps_are_clustered_by_their_seconds():
 
 
 @pytest.mark.slow
+@pytest.mark.fresh_process
 def test_sparse_rows_stay_sparse():
     rng = np.random.default_rng(0)
     topic = np.arange(300) % 2

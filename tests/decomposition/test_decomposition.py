@@ -260,6 +260,7 @@ def test_errors_describe_invalid_input(rows, wide):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [PCA, TruncatedSVD])
+@pytest.mark.fresh_process
 def test_hashed_words_take_little_memory(kind):
     rng = np.random.default_rng(0)
     counts = rng.poisson(0.3, (300, 40)) * np.linspace(1.0, 4.0, 40)

@@ -144,6 +144,7 @@ def test_weighted_classes_are_found_more_often():
     assert recalls[1] > recalls[0] + 0.2
 
 
+@pytest.mark.fresh_process
 def test_few_rows_take_little_memory():
     tracemalloc.start()
     RandomForestRegressor(5).fit([[1.0]], [3.7])

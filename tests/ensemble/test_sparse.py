@@ -65,6 +65,7 @@ def test_threads_share_the_words_of_a_vocabulary(n_threads, monkeypatch):
 @pytest.mark.parametrize(
     "model", [HistGradientBoostingClassifier(max_iter=5), RandomForestClassifier(3, max_depth=20)]
 )
+@pytest.mark.fresh_process
 def test_memory_follows_the_stored_values(model):
     n_rows = 5_000
     n_columns = 100_000

@@ -236,6 +236,7 @@ def test_a_linear_model_needs_a_background_for_a_single_row():
     assert shap_values(model, table[:1], background=table)["rooms"].item() == pytest.approx(-20)
 
 
+@pytest.mark.fresh_process
 def test_the_values_of_one_class_take_no_memory_for_the_others():
     rows = np.random.default_rng(0).normal(size=(4_000, 20))
     model = HistGradientBoostingClassifier(max_iter=1, max_leaf_nodes=2)

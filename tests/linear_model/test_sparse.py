@@ -101,6 +101,7 @@ def test_a_value_that_cannot_be_fitted_is_named():
 
 
 @pytest.mark.slow
+@pytest.mark.fresh_process
 def test_wide_rows_are_fitted_in_the_memory_of_their_values():
     n = 20_000
     p = 50_000

@@ -26,6 +26,7 @@ each_model = pytest.mark.parametrize(
 
 
 @each_model
+@pytest.mark.fresh_process
 def test_the_width_changes_neither_the_model_nor_the_memory(model, tmp_path):
     coefs = []
     for width in (4_000, 2_000_000):

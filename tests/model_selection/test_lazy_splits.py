@@ -128,6 +128,7 @@ def test_measurements_are_refused_as_strata_but_ratings_are_not():
     assert len(test) == 1_000
 
 
+@pytest.mark.fresh_process
 def test_many_folds_of_many_classes_take_less_memory_than_the_labels():
     y = da.random.default_rng(0).integers(500, size=1_000_000, chunks=10_000)
     resolve_lazy_cv(2, LogisticRegression(), y[:, None], y, None)  # for the imports

@@ -38,6 +38,16 @@ def fit_clicks(n_users, dtype):
     return ALS(n_factors=2, max_iter=1).fit(make_clicks(n_users, dtype))
 
 
+@pytest.fixture
+def few(fitted):
+    return fit_clicks(N_FEW, fitted)
+
+
+@pytest.fixture
+def many(fitted):
+    return fit_clicks(N_MANY, fitted)
+
+
 def measure_peak_bytes(request, model, visit):
     request(model, visit)  # builds the index
     tracemalloc.start()
@@ -64,21 +74,21 @@ def assert_cost_ignores_other_users(few, many, visit):
         ("int32", "int64"),
     ],
 )
-def test_a_request_allocates_nothing_for_other_users(fitted, given):
+@pytest.mark.fresh_process
+def test_a_request_allocates_nothing_for_other_users(few, many, fitted, given):
     visit = pd.DataFrame({"user": [7, N_MANY + 1], "item": [1, 2]})
     visit = visit.astype({"user": fitted}).astype({"user": given})
-    assert_cost_ignores_other_users(fit_clicks(N_FEW, fitted), fit_clicks(N_MANY, fitted), visit)
+    assert_cost_ignores_other_users(few, many, visit)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("dtype", ["str", "int64"])
-def test_a_loaded_or_unpickled_model_allocates_nothing_for_other_users(dtype, tmp_path):
-    few = fit_clicks(N_FEW, dtype)
-    many = fit_clicks(N_MANY, dtype)
+@pytest.mark.parametrize("fitted", ["str", "int64"])
+@pytest.mark.fresh_process
+def test_a_loaded_or_unpickled_model_allocates_nothing_for_other_users(few, many, fitted, tmp_path):
     many.save(tmp_path / "model")
     unpickled = pickle.loads(pickle.dumps(many))  # noqa: S301
     for restored in (dml.load_model(tmp_path / "model"), unpickled):
-        assert_cost_ignores_other_users(few, restored, make_clicks(2, dtype))
+        assert_cost_ignores_other_users(few, restored, make_clicks(2, fitted))
 
 
 @pytest.mark.slow

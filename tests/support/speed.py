@@ -34,7 +34,7 @@ def pytest_sessionfinish():
 def pytest_collection_modifyitems(items):
     """Start long files early, so that the processes end together.
 
-    Tests on clusters come last: their threads would disturb the tests that measure memory.
+    Tests on clusters come last: their threads would slow down the others.
     """
     n_cases = Counter(case.path for case in items)
     long_files = {case.path for case in items if case.get_closest_marker("timeout")}

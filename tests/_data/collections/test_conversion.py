@@ -239,6 +239,7 @@ def test_arrays_in_stores_stay_lazy(kind, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("store_rows", [in_hdf5, in_netcdf, in_memory_map])
+@pytest.mark.fresh_process
 def test_arrays_in_files_are_read_in_pieces(store_rows, tmp_path, monkeypatch):
     # Each thread holds pieces of its own.
     monkeypatch.setattr("dask_dml._data.collections.compute.n_cores", lambda: 2)

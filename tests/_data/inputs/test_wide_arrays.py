@@ -71,6 +71,7 @@ def test_the_inertia_of_column_chunks_is_weighted(weight):
 
 
 @pytest.mark.slow
+@pytest.mark.fresh_process
 def test_contributions_that_are_as_large_as_their_chunks_do_not_pile_up():
     field = da.ones((20_000, 1_600), chunks=(-1, 8))
     model = PCA(8).fit(np.random.default_rng(0).random((20, 1_600)))

@@ -3,6 +3,7 @@
 import shutil
 import tracemalloc
 from contextlib import contextmanager
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -17,9 +18,14 @@ from dask_dml.linear_model import LogisticRegression
 FORGED_BYTES = 4_000_000
 
 
+def lower_the_limit():
+    return mock.patch.object(zip_members, "_MIN_LIMIT_BYTES", 100_000)
+
+
 @pytest.fixture(autouse=True)
-def small_limit(monkeypatch):
-    monkeypatch.setattr(zip_members, "_MIN_LIMIT_BYTES", 100_000)
+def small_limit():
+    with lower_the_limit():
+        yield
 
 
 @pytest.fixture(scope="module")
@@ -43,13 +49,15 @@ def folder(original, tmp_path):
 def little_memory():
     tracemalloc.start()
     try:
-        yield
+        with lower_the_limit():  # again, since this is a fresh process
+            yield
         assert tracemalloc.get_traced_memory()[1] < FORGED_BYTES / 2
     finally:
         tracemalloc.stop()
 
 
 @pytest.mark.parametrize("name", FORGERIES)
+@pytest.mark.fresh_process
 def test_a_forged_size_is_refused_before_it_is_allocated(folder, name):
     path = FORGERIES[name](folder, FORGED_BYTES)
     with little_memory(), pytest.raises(StoreError):
@@ -57,12 +65,14 @@ def test_a_forged_size_is_refused_before_it_is_allocated(folder, name):
 
 
 @pytest.mark.parametrize("name", ["notes.txt", "other/zarr.json", "other/c/0", "job.json"])
+@pytest.mark.fresh_process
 def test_a_member_that_the_model_does_not_need_is_not_read(model, folder, name):
     path = large_member(name, folder, FORGED_BYTES)
     with little_memory():
         np.testing.assert_array_equal(dml.load_model(path).coef_, model.coef_)
 
 
+@pytest.mark.fresh_process
 def test_a_zip_store_has_the_same_limit(folder):
     path = large_member("zarr.json", folder, FORGED_BYTES)
     with little_memory(), pytest.raises(StoreFormatError, match="is not unpacked"):
@@ -71,6 +81,7 @@ def test_a_zip_store_has_the_same_limit(folder):
 
 @pytest.mark.parametrize("end", [None, -30], ids=["intact", "truncated"])
 @pytest.mark.parametrize("name", ["notes.txt", "zarr.json"])
+@pytest.mark.fresh_process
 def test_saving_over_an_archive_does_not_inflate_it(model, folder, name, end):
     path = large_member(name, folder, FORGED_BYTES)
     path.write_bytes(path.read_bytes()[:end])
