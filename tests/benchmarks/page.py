@@ -5,11 +5,14 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 
 from figures import DOCS, Contender, Part, format_contenders, format_table, load_parts
 
 PAGE = DOCS / "background/performance_figures.md"
+
+_VERSION = re.compile(r"[\w-]+ \d+(\.\d+)+")
 
 LINEAR = "Linear models, library by library"
 # The headings of the page, each with the names of its benchmarks.
@@ -98,28 +101,35 @@ def _format_section(heading: str, parts: list[Part], usual_machine: str) -> list
     blocks = [f"### {heading}"]
     if heading == LINEAR:
         # Their figures only repeat the contenders' times, once for each target.
-        header = ("Task", "dask_dml", "Fastest other", "Its gap", "Our time over its")
+        header = ("Task", "dask_dml", "Fastest other", "Its gap", "Our time over its", "The others")
         rows = [_compare_with_fastest(*part.contenders) for part in parts]
+        blocks += [format_table(header, rows), _list_versions(parts)]
     else:
-        header = ("Measurement", "Result", "Details")
         figures = [figure for part in parts for figure in part.figures]
         rows = [(figure.what, figure.format(figure.value), figure.detail) for figure in figures]
-    blocks.append(format_table(header, rows))
-    for part in parts:
-        blocks += format_contenders(part.contenders)
+        blocks.append(format_table(("Measurement", "Result", "Details"), rows))
+        for part in parts:
+            blocks += format_contenders(part.contenders)
     return [*blocks, _format_stamps(parts, usual_machine)]
 
 
 def _compare_with_fastest(ours: Contender, *peers: Contender) -> tuple[str, ...]:
     """Return a row with the fastest peer, however far from the optimum it stopped."""
     our_time = f"{ours.seconds:.3g} s"
-    finished = [peer for peer in peers if peer.seconds is not None]
+    finished = sorted((peer for peer in peers if peer.seconds), key=lambda peer: peer.seconds)
+    unfinished = [f"{peer.program} {peer.remark}" for peer in peers if not peer.seconds]
+    times = [f"{peer.seconds:.3g} s, {peer.program}" for peer in finished]
+    others = "; ".join(times[1:] + unfinished)
     if not finished:
-        return ours.work, our_time, "", "", ""
-    fastest = min(finished, key=lambda peer: peer.seconds)
-    their_time = f"{fastest.seconds:.3g} s, {fastest.program}"
-    ratio = ours.seconds / fastest.seconds
-    return ours.work, our_time, their_time, f"{fastest.gap:.0e}", f"{ratio:.2f} x"
+        return ours.work, our_time, "", "", "", others
+    ratio = ours.seconds / finished[0].seconds
+    return ours.work, our_time, times[0], f"{finished[0].gap:.0e}", f"{ratio:.2f} x", others
+
+
+def _list_versions(parts: list[Part]) -> str:
+    remarks = [contender.remark for part in parts for contender in part.contenders]
+    versions = {found[0] for remark in remarks if (found := _VERSION.match(remark))}
+    return f"Versions: {', '.join(sorted(versions))}."
 
 
 def write_page() -> None:

@@ -2,7 +2,8 @@
 
 etcd, the API server, the controllers, the scheduler, kubelet, kube-proxy, containerd and runc are
 the real programs. Made up are the name server, S3, and the image, which shows this Python
-environment read-only. The tests play a laptop that reaches only the API server and S3.
+environment read-only. The tests play a laptop that reaches only the API server and S3. They need
+root and cgroups of version 1, and are skipped elsewhere.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Optimizers, which minimize an objective without knowing how or where it is evaluated.
 
 An `Optimizer` asks for values and derivatives at points. A `Solver` of the engine asks for queries
-on blocks, and may drive an optimizer. `docs/background/solvers.md` derives the steps and the
-bounds.
+on blocks, and may drive an optimizer. `docs/background/solvers.md` derives the bounds.
 
 - `protocol`: the ask/tell interface, and the state that all optimizers have;
 - `line_search`, `quasi_newton`: backtracking; the L-BFGS history and the Wolfe line search;

@@ -4,6 +4,14 @@ If the columns belong to different parties, nobody can compute the Hessian entri
 parties. But each party can compute the Hessian of its own columns and apply the inverse to its
 slice of the gradient. `BlockNewton` uses this as a block-diagonal preconditioner, and L-BFGS
 updates make up for the off-diagonal blocks.
+
+Any positive definite preconditioner leads to the same optimum, so a singular block just gets a
+larger diagonal. Unless the loss is squared, the blocks are computed again if they have worked well,
+or once the scores have changed by about 0.3. That takes no extra round, but clears the history of
+steps. So blocks whose first step fell far short of its prediction are kept until that is full.
+
+See Nocedal & Wright 2006, sections 7.2 and 5.1; Smith et al. 2018 (CoCoA) and Boyd et al. 2011,
+section 7.3, for separate columns; Richtarik & Takac 2016 for blocks in parallel.
 """
 
 from __future__ import annotations

@@ -38,7 +38,11 @@ class ProximalLBFGS(Optimizer[QuasiNewtonState]):
 
     The Hessian is approximated by a diagonal matrix plus a low-rank one. Each step's L1-penalized
     quadratic subproblem can therefore be solved in this process, and needs only a few vectors of
-    memory. See `docs/background/solvers.md`.
+    memory. The diagonal has one curvature for the coefficients that are zero and another for the
+    rest, so once the signs stop changing, this is ordinary L-BFGS on the rest.
+
+    See Lee, Sun & Saunders 2014; Scheinberg & Tang 2016 for the line search and limited memory;
+    Andrew & Gao 2007 for the projection on orthants; Byrd, Nocedal & Schnabel 1994.
     """
 
     goal: Goal

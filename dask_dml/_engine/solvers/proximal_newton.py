@@ -3,6 +3,10 @@
 Most coefficients are zero at the optimum. So with many features, the Hessian is computed only for
 an active set: the coefficients that are nonzero or likely to become so. The gradient is computed
 for all coefficients, and shows which ones should join the set.
+
+See Lee, Sun & Saunders 2014; Friedman, Hastie & Tibshirani 2010 for coordinate descent; Lee,
+Battle, Raina & Ng 2006 for steps with fixed signs; Johnson & Guestrin 2015 for working sets;
+Tibshirani et al. 2012 and Fercoq, Gramfort & Salmon 2015 for discarding features.
 """
 
 from __future__ import annotations

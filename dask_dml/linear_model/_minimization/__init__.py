@@ -1,4 +1,4 @@
 """Chooses and runs the optimizers of `_engine.solvers`, and adds some for linear models alone.
 
-`docs/background/solvers.md` derives their steps and their bounds on the optimality gap.
+`docs/background/solvers.md` derives their bounds on the optimality gap.
 """

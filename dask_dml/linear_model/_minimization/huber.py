@@ -38,6 +38,11 @@ class PerspectiveNewton(Optimizer[PerspectiveNewtonState]):
 
     It minimizes :math:`\sum_i s_i \sigma (1 + 2 h(r_i / \sigma))` plus the penalty, with sample
     weights s, residuals r, the scale :math:`\sigma` and the Huber function h.
+
+    A step changes the coefficients by d and the scale by :math:`\delta`. Its model has the
+    curvature term :math:`\lambda d^T H d / 2` with :math:`\lambda = \sigma / (\sigma + \delta)`,
+    which is exact while no residual crosses the threshold. With :math:`\lambda d` as the unknown,
+    its minimum has a closed form whose scale is positive.
     """
 
     # The stopping criterion and problem constants. Its arrays cover only the coefficients, and not

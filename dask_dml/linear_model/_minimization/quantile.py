@@ -95,7 +95,11 @@ class SmoothingNewton(Optimizer[SmoothingState]):
     The loss is not differentiable at a residual of zero, so it is replaced by a quadratic in a
     region around zero. The *width* of this smoothed region shrinks in stages, until the exact
     optimum can be computed. Only rows whose residuals lie in the region contribute to the Hessian;
-    names in the code call these rows "in the kink". See `docs/background/solvers.md`.
+    names in the code call these rows "in the kink".
+
+    While no row enters or leaves the region, the best coefficients move along a line as it shrinks
+    (Madsen & Nielsen 1993). Each stage extrapolates that line to a width of 0, and evaluates the
+    result. `docs/background/solvers.md` bounds the gap.
     """
 
     # The stopping criterion and problem constants. Its arrays cover only the coefficients, and not

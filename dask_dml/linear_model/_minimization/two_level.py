@@ -4,7 +4,15 @@ The one-hot columns of a feature add up to the intercept's column, so along thei
 penalty has curvature. A diagonal preconditioner overestimates that curvature by orders of
 magnitude. This one uses the Hessian of a small *coarse* problem, which keeps the features of most
 curvature and merges the other categories of each one-hot group into one. The diagonal serves only
-for what is left. See `docs/background/solvers.md`.
+for what is left. With the Hessian H of the intercept-only model, its diagonal D, and the map Z from
+coarse columns to features, the inverse of H is approximated by::
+
+    Z (Z' H Z)^-1 Z' + D^-1 - Z (Z' D Z)^-1 Z'
+
+Building it takes one pass, which counts in ``n_passes_`` but is not in ``history_``. In a sparse
+matrix, adjacent columns that are never nonzero together form a group, so hashed features gain less.
+
+See Nicolaides 1987 for piecewise constant coarse spaces, and Tang, Nabben, Vuik & Erlangga 2009.
 """
 
 from __future__ import annotations
