@@ -136,7 +136,8 @@ class TreeSum(Generic[T]):
     reduction. Several threads may add nodes at once.
 
     Sums of integers do not depend on their order. Such a value can say so with an attribute
-    ``zero``, its neutral element. `nodes` then adds up all values, so that only one is sent.
+    ``zero``, its neutral element. One node then carries the total and the others that zero, so that
+    only one value is held and sent, however scattered the blocks are.
 
     Examples
     --------
@@ -155,6 +156,7 @@ class TreeSum(Generic[T]):
         self._nodes: dict[Node, T] = {}
         # Every node that was added, and all nodes above it. This set detects overlapping nodes.
         self._touched: set[Node] = set()
+        self._carrier: Node | None = None  # of the total, if the values have a zero
         self._adding = Lock()
 
     def add(self, node: Node, value: T) -> None:
@@ -165,6 +167,7 @@ class TreeSum(Generic[T]):
 
     def _merge_upward(self, node: Node, total: T) -> None:
         level, index = node
+        zero = getattr(total, "zero", None)
         while level < self._root_level:
             is_right_child = index % 2 == 1
             sibling = (level, index - 1 if is_right_child else index + 1)
@@ -174,12 +177,17 @@ class TreeSum(Generic[T]):
                 other = self._nodes.pop(sibling)
                 total = add_all(other, total) if is_right_child else add_all(total, other)
             elif has_sibling:
-                may_wait_long = level > 0 or is_right_child
+                may_wait_long = zero is None and (level > 0 or is_right_child)
                 if may_wait_long and (page_out := waiting_sums_pager.get()):
                     total = page_out(total)
                 break  # The merging goes on when the sibling arrives.
             level += 1
             index //= 2
+        if zero is not None and self._carrier in self._nodes:
+            self._nodes[self._carrier] = add_all(self._nodes[self._carrier], total)
+            total = zero
+        elif zero is not None:
+            self._carrier = level, index
         self._nodes[level, index] = total
 
     def _claim(self, node: Node) -> None:

@@ -263,13 +263,12 @@ class BuildSparseHistograms(HistogramQuery[SparseHistograms]):
         blocks = partition_blocks(states, self.splits, n_threads)
         objective = self.start.objective
         layout = states[0].layout
-        pool = states[0].buffer_pool
         assert isinstance(objective, ForestObjective)
 
         starts = np.empty(len(self.nodes) + 1, np.int64)
         kernels.reserve_cells(blocks, layout, objective.cell_format, self.nodes, starts)
         cell_width = 2 if objective.settings.n_classes else 3  # Only regression sums the targets.
-        cells = pool.empty((int(starts[-1]), cell_width), np.int64)
+        cells = states[0].allocate((int(starts[-1]), cell_width), np.int64)
         kernels.build_sparse_histograms(
             blocks,
             weights_and_targets=[state.weights_and_targets for state in states],

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple, Protocol, Self
 from weakref import WeakValueDictionary
 
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import DTypeLike, NDArray
 
 from dask_dml._data.blocks.cache.paging import PagedState, Swap
 from dask_dml._engine.data_summary import EncodeTarget
@@ -402,6 +402,12 @@ class TreeBlockState(PagedState):
     @property
     def _is_attached(self) -> bool:
         return self._dense is not None or self._sparse is not None
+
+    def allocate(self, shape: tuple[int, ...], dtype: DTypeLike) -> NDArray[Any]:
+        """Return an uninitialized array from a pool, which is emptied if memory is short."""
+        if self._store is not None:
+            self._store.manager.touch(self.buffer_pool)
+        return self.buffer_pool.empty(shape, dtype)
 
     def attach(self, bins: BlockMatrix) -> None:
         """Let the kernels read the block's binned features, until the state is paged out."""

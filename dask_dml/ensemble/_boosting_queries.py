@@ -116,7 +116,7 @@ class BuildHistograms(HistogramQuery[Any]):
         return get_rounding_seed(self.start)
 
     def _allocate(self, state: BoostingBlockState, layout: BinLayout) -> Integers:
-        return state.buffer_pool.empty((len(self.nodes), 3, int(layout.offsets[-1])), self.dtype)
+        return state.allocate((len(self.nodes), 3, int(layout.offsets[-1])), self.dtype)
 
     def _build_level(self, states: Sequence[BoostingBlockState], n_threads: int) -> Any:
         sums = self._allocate(states[0], states[0].layout)
@@ -151,9 +151,7 @@ class BuildCells(BuildHistograms):
         self, states: Sequence[BoostingBlockState], n_threads: int
     ) -> SparseHistograms:
         state = states[0]
-        room = allocate_cells(
-            len(self.nodes), state.layout, state.samples.n_total, state.buffer_pool.empty
-        )
+        room = allocate_cells(len(self.nodes), state.layout, state.samples.n_total, state.allocate)
         self._fill(room, states, n_threads)
         return replace(room, cells=room.cells[: room.starts[-1]])
 

@@ -1,5 +1,7 @@
 from __future__ import annotations
 
+from weakref import WeakSet
+
 import numpy as np
 import pytest
 from hypothesis import given
@@ -44,6 +46,29 @@ def test_any_grouping_in_any_order_gives_an_identical_result(case):
             part.add((0, block), values[block])
         total.update(part.nodes)
     assert total.value == sequential(values)
+
+
+@given(groupings())
+def test_of_sums_whose_order_is_free_only_one_is_held(case):
+    values, groups = case
+    held = WeakSet()
+
+    class Count:
+        zero = property(lambda _: Count(0))
+
+        def __init__(self, n):
+            self.n = n
+            if n:
+                held.add(self)
+
+        def __add__(self, other):
+            return Count(self.n + other.n)
+
+    total = TreeSum(len(values))
+    for block in (block for group in groups for block in group):
+        total.add((0, block), Count(2**block))
+        assert len(held) == 1
+    assert total.value.n == 2 ** len(values) - 1
 
 
 def test_the_order_of_addition_is_that_of_the_tree_and_not_of_a_loop():

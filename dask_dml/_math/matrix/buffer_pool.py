@@ -38,6 +38,10 @@ class BufferPool:
             weakref.finalize(array, self._free.append, memory)
         return array.reshape(shape)
 
+    def evict(self) -> None:
+        """Give the unused buffers back to the system."""
+        self._free.clear()
+
     def _take_buffer(self, n_bytes: int) -> memoryview:
         """Return the buffer that was freed last, or a new one if that one is too small."""
         # We catch the error instead of checking first, since another thread could empty the list.

@@ -1,5 +1,7 @@
 """Memory that is used again."""
 
+import weakref
+
 import numpy as np
 
 from dask_dml._math.matrix.buffer_pool import BufferPool
@@ -20,3 +22,14 @@ def test_memory_is_used_again_only_when_nothing_refers_to_it():
     assert third.ctypes.data == address
     third[:] = 0
     assert (second == 1.0).all()
+
+
+def test_eviction_frees_only_the_unused_memory():
+    pool = BufferPool()
+    used = pool.empty((50_000,), np.int32)
+    used[:] = 7
+    unused = weakref.ref(pool.empty((50_000,), np.int32).base.base.obj)
+    assert unused() is not None
+    pool.evict()
+    assert unused() is None
+    assert (used == 7).all()
