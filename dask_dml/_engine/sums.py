@@ -104,6 +104,11 @@ def add_all(*results: Any) -> Any:
     return reduce(add_results, given) if given else None
 
 
+def get_zero(value: Any) -> Any:
+    """Return a value's property ``zero``, if any. A field of a user's answer may have that name."""
+    return value.zero if isinstance(getattr(type(value), "zero", None), property) else None
+
+
 class Collected(list[T]):
     """A list whose items a sum collects in block order, instead of adding them."""
 
@@ -135,7 +140,7 @@ class TreeSum(Generic[T]):
     pair of siblings that it holds and sends the remaining nodes, and the receiver continues the
     reduction. Several threads may add nodes at once.
 
-    Sums of integers do not depend on their order. Such a value can say so with an attribute
+    Sums of integers do not depend on their order. Such a value can say so with a property
     ``zero``, its neutral element. One node then carries the total and the others that zero, so that
     only one value is held and sent, however scattered the blocks are.
 
@@ -167,7 +172,7 @@ class TreeSum(Generic[T]):
 
     def _merge_upward(self, node: Node, total: T) -> None:
         level, index = node
-        zero = getattr(total, "zero", None)
+        zero = get_zero(total)
         while level < self._root_level:
             is_right_child = index % 2 == 1
             sibling = (level, index - 1 if is_right_child else index + 1)
@@ -213,12 +218,12 @@ class TreeSum(Generic[T]):
     def nodes(self) -> list[tuple[Node, T]]:
         """The nodes that have not been merged yet, in block order.
 
-        Values with an attribute ``zero`` may be added in any order. The first node then carries
+        Values with a property ``zero`` may be added in any order. The first node then carries
         their total, and the others carry that zero.
         """
         nodes = sorted(self._nodes, key=_first_block)
         values = [self._nodes[node] for node in nodes]
-        zero = getattr(values[0], "zero", None) if len(values) > 1 else None
+        zero = get_zero(values[0]) if len(values) > 1 else None
         if zero is not None:
             values = [add_all(*values)] + [zero] * (len(values) - 1)
         return list(zip(nodes, values, strict=True))

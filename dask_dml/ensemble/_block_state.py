@@ -249,7 +249,7 @@ def lock_predictions(states: Sequence[TreeBlockState]) -> Iterator[None]:
 class HistogramQuery(Query[A]):
     """Base class for queries that apply the latest splits, and then build histograms of nodes.
 
-    Their results must be sums of integers, with the attribute ``zero``; see `TreeSum`.
+    Their results must be sums of integers, with the property ``zero``; see `TreeSum`.
     """
 
     start: StartTrees

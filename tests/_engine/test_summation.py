@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+from typing import NamedTuple
 from weakref import WeakSet
 
 import numpy as np
@@ -69,6 +70,18 @@ def test_of_sums_whose_order_is_free_only_one_is_held(case):
         total.add((0, block), Count(2**block))
         assert len(held) == 1
     assert total.value.n == 2 ** len(values) - 1
+
+
+def test_a_field_that_is_named_zero_is_added_like_any_other():
+    class Signs(NamedTuple):
+        zero: int
+        positive: int
+
+    total = TreeSum(4)
+    total.update(((0, block), Signs(1, block)) for block in (0, 2))
+    assert total.nodes == [((0, 0), Signs(1, 0)), ((0, 2), Signs(1, 2))]
+    total.update(((0, block), Signs(1, block)) for block in (1, 3))
+    assert total.value == Signs(4, 6)
 
 
 def test_the_order_of_addition_is_that_of_the_tree_and_not_of_a_loop():

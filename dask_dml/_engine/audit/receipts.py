@@ -12,7 +12,7 @@ import numpy as np
 from dask_dml._engine.audit.answers import compute_digest
 from dask_dml._engine.flatten import flatten, is_finite
 from dask_dml._engine.query import A, Block, Query, QueryWrapper, ShardResult, of_inner
-from dask_dml._engine.sums import Payload, TreeSum, add_all
+from dask_dml._engine.sums import Payload, TreeSum, add_all, get_zero
 from dask_dml._math.environment import identify_kernels
 from dask_dml._utils.stopwatch import Stopwatch
 from dask_dml.errors import FitError
@@ -65,7 +65,7 @@ class SumWithReceipts(Payload):
     @property
     def zero(self) -> SumWithReceipts | None:
         """The neutral element, if the answer has one; see `TreeSum`."""
-        zero = getattr(self.answer, "zero", None)
+        zero = get_zero(self.answer)
         return None if zero is None else SumWithReceipts(zero)
 
 
