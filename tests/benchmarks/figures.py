@@ -17,6 +17,12 @@ DOCS = Path(__file__).resolve().parent.parent.parent / "docs"
 KEPT = Path(__file__).with_name("figures.json")
 
 
+def format_number(number: float, digits: int = 3) -> str:
+    """Round to significant digits. Thousands are written out, and not as powers of ten."""
+    rounded = float(f"{number:.{digits}g}")
+    return f"{rounded:g}"
+
+
 @dataclass(frozen=True)
 class Figure:
     """A measured figure and its upper limit, which is infinite if nothing is promised."""
@@ -34,7 +40,7 @@ class Figure:
     def format(self, number: float) -> str:
         """Format the value or the target, with its unit."""
         digits = 4 if abs(self.value - 1.0) < 0.02 else 3  # ratios of losses differ little from 1
-        return f"{number:.{digits}g} {self.unit}".rstrip()
+        return f"{format_number(number, digits)} {self.unit}".rstrip()
 
     def row_with_target(self) -> tuple[str, ...]:
         target = "none"

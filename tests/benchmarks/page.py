@@ -48,7 +48,8 @@ SECTIONS = {
     "Date features": ("dates",),
     "Memory and large data": (
         "memory", "streaming", "wide-columns", "clicks-large-linear", "clicks-large-trees",
-        "clicks-identical-linear", "clicks-identical-trees", "texts",
+        "clicks-identical-linear", "clicks-identical-trees", "workers-1gb", "workers-512mb",
+        "texts",
     ),
     "Gridded data": ("cube",),
     "A billion rows": ("billion",),

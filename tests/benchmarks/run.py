@@ -48,6 +48,7 @@ import recovery
 import reports
 import scaling
 import simulated_fleet
+import small_workers
 import storage
 import stored_tables
 import streaming
@@ -91,6 +92,7 @@ def main() -> int:
         hashed_ids,
         topologies,
         parquet,
+        small_workers,
         parties,
         party_trees,
         study,

@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
-from figures import Figure, Part, say
+from figures import Figure, Part, format_number, say
 from scipy.stats import gmean
 from sweep_calls import SMALL_ROWS, list_calls
 
@@ -41,7 +41,7 @@ class Timing(NamedTuple):
         return self.ours_s - self.theirs_s
 
     def as_figure(self) -> Figure:
-        detail = f"{1e3 * self.ours_s:.0f} ms; {self.peer}: {1e3 * self.theirs_s:.3g} ms"
+        detail = f"{1e3 * self.ours_s:.0f} ms; {self.peer}: {format_number(1e3 * self.theirs_s)} ms"
         return Figure(self.name, self.ratio, "x", math.inf, detail)
 
 

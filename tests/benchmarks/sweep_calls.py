@@ -377,7 +377,12 @@ OTHERS = [
     ("`read_frame` of CSV", partial(prepare_read, "csv"), 200_000, "polars, without checks"),
     ("`read_frame` of Parquet", partial(prepare_read, "parquet"), 200_000, "polars"),
     ("`ingest` of CSV", partial(prepare_ingest, "csv"), 200_000, "polars, which only copies"),
-    ("`ingest` of Parquet", partial(prepare_ingest, "parquet"), 200_000, "polars, likewise"),
+    (
+        "`ingest` of Parquet",
+        partial(prepare_ingest, "parquet"),
+        200_000,
+        "polars, which only copies",
+    ),
     ("`TorchClassifier.fit`", prepare_network, 50_000, "scikit-learn"),
     ("`ALS.fit`", prepare_als, 200_000, "implicit"),
     ("`Gridded` naive Bayes", prepare_grid, 500_000, "scikit-learn on a reshaped array"),
