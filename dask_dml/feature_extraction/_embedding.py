@@ -153,6 +153,11 @@ class TextEmbedder(  # type: ignore[call-arg]
         is_table = len(getattr(X, "shape", ())) == 2
         return in_container(embeddings, X if is_table else None, self)
 
+    def fit_transform(self, X: Any, y: object = None) -> Any:
+        """Load the model, and embed the texts; see `fit` and `transform`."""
+        # scikit-learn's own method would compute lazy data if `set_output` asks for frames.
+        return self.fit(X, y).transform(X)
+
     def _transform_in_memory(self, documents: Sequence[str | bytes]) -> Vectors:
         return self._load().embed(documents, n_cores())
 

@@ -82,6 +82,14 @@ def test_neighbors_in_a_batch_and_containers_change_nothing(vectors):
     assert embedder.transform(lazy.to_frame()).compute().index.equals(series.index)
 
 
+@pytest.mark.slow
+def test_lazy_text_stays_lazy_if_set_output_asks_for_frames(vectors):
+    lazy = dd.from_pandas(pd.Series(TEXTS), npartitions=3)
+    found = TextEmbedder().set_output(transform="pandas").fit_transform(lazy)
+    assert isinstance(found, dd.DataFrame)
+    np.testing.assert_allclose(found.compute(), vectors, atol=1e-6)
+
+
 def test_missing_text_is_zero_and_other_values_are_refused(vectors):
     embedder = TextEmbedder().fit(TEXTS)
     found = embedder.transform([None, np.nan, " ", TEXTS[0].encode()])

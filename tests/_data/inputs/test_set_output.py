@@ -135,6 +135,14 @@ def test_frames_are_returned_if_set_output_asks(name, container, is_global, tmp_
     assert_is_frame(found, X, mine.get_feature_names_out().tolist())
 
 
+def test_joined_columns_stay_lazy_if_set_output_asks_for_frames():
+    X = dd.from_pandas(ROWS, npartitions=3)
+    columns = make_columns(Mine, sparse_output=False).set_output(transform="pandas")
+    found = columns.fit_transform(X)
+    assert isinstance(found, dd.DataFrame)
+    pd.testing.assert_frame_equal(found.compute(), columns.transform(ROWS))
+
+
 @pytest.mark.slow(quick_cases=4)
 @pytest.mark.parametrize(
     "name", ["StandardScaler", "RobustScaler", "OrdinalEncoder", "OneHotEncoder"]
