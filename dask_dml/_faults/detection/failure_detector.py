@@ -351,7 +351,9 @@ class FailureDetector:
         if not health.is_suspect:
             return []
         health.is_suspect = False
-        evidence = f"responded again after being suspect for {time_s - health.suspected_s:.1f} s"
+        # A heartbeat bears the time of its arrival, which may lie just before the suspicion.
+        suspect_s = max(time_s - health.suspected_s, 0.0)
+        evidence = f"responded again after being suspect for {suspect_s:.1f} s"
         return [Recover(health.address, evidence)]
 
     def _check_silence(self, health: _WorkerHealth, time_s: float) -> list[Action]:

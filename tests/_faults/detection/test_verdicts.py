@@ -82,6 +82,15 @@ def test_a_silent_worker_with_tasks_of_others_is_vacated_now_and_then_but_stays(
     assert world.find(Evict) == []
 
 
+def test_a_heartbeat_that_is_read_late_gives_no_negative_time_of_suspicion():
+    world = make_world(3)
+    strike(world, "w0", process=BLOCKED)
+    world.run(3.0)
+    [(suspected_s, _)] = world.find(Suspect)
+    [recovery] = world.membership.record_heartbeat("w0", suspected_s - 0.02)
+    assert recovery.evidence.endswith("for 0.0 s")
+
+
 def test_a_process_that_is_gone_is_evicted_at_once():
     world = make_world(3)
     since_s = strike(world, "w1", process=GONE)
