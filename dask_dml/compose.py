@@ -73,7 +73,7 @@ _SAMPLE_VALUES = 2**18
 
 
 @init_accepts_dask_ml_arguments
-class ColumnTransformer(  # type: ignore[call-arg]
+class ColumnTransformer(
     LazyTransformer, sklearn.compose.ColumnTransformer, auto_wrap_output_keys=None
 ):
     """Apply different transformers to different columns and concatenate their output.

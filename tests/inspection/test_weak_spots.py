@@ -247,7 +247,7 @@ def test_planted_spots_are_named_first_and_few_others(n_tables, record_property)
         n_named += bool(worst) and names_spot(case, worst[0][0])
         case = make_case(seed, has_spot=False)
         n_false += len(analyze(case.model, case.X, case.y, case.weight)["worst"])
-    record_property("n_named", n_named)
+    record_property("n_named", int(n_named))  # pytest-xdist cannot send NumPy's integers.
     record_property("n_false", n_false)
     assert n_named >= 0.9 * n_tables
     assert n_false <= 0.1 * n_tables
