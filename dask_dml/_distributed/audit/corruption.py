@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, fields, is_dataclass, replace
 from typing import Any
 
 import numpy as np
-from distributed import Worker
+from distributed import Status, Worker
 
 from dask_dml._engine.audit import receipts
 from dask_dml._engine.query import Block, Query, ShardResult
@@ -55,47 +55,59 @@ def _spoil(value: Any) -> object:
     return value
 
 
+@dataclass
+class _Fault:
+    """How a worker miscalculates, and until when."""
+
+    worker: Worker
+    spoil: Spoiler
+    deadline_s: float  # on the monotonic clock
+
+    @property
+    def is_active(self) -> bool:
+        # The address of a closed worker may pass to a new one in the same process.
+        return self.worker.status != Status.closed and time.monotonic() <= self.deadline_s
+
+
 @dataclass(frozen=True)
 class _FaultySums:
     """Takes the place of `compute_sums` in a process, which may host several workers."""
 
     compute_sums: Callable[..., ShardResult[Any]]
-    spoilers: dict[str, Spoiler] = field(default_factory=dict)  # by worker
-    deadlines_s: dict[str, float] = field(default_factory=dict)  # likewise, on the monotonic clock
+    faults: dict[str, _Fault] = field(default_factory=dict)  # by address
 
     def __call__(
         self, query: Query[Any], n_blocks: int, blocks: Iterable[Block], worker: str
     ) -> ShardResult[Any]:
         result = self.compute_sums(query, n_blocks, blocks, worker)
-        spoil = self.spoilers.get(worker)
-        if spoil is None or query.is_collective or time.monotonic() > self.deadlines_s[worker]:
+        fault = self.faults.get(worker)
+        if fault is None or query.is_collective or not fault.is_active:
             return result
-        return replace(result, nodes=[(node, spoil(value)) for node, value in result.nodes])
+        return replace(result, nodes=[(node, fault.spoil(value)) for node, value in result.nodes])
 
 
 def start_corruption(spoil: Spoiler, limit_s: float = math.inf, *, dask_worker: Worker) -> None:
     """Pass a worker's answers through ``spoil``, by patching `compute_sums` in its process.
 
-    This lasts for ``limit_s`` seconds, or until `end_corruption`.
+    This lasts for ``limit_s`` seconds, until `end_corruption`, or until the worker is closed.
     """
     current = receipts.compute_sums
     faulty_sums = current if isinstance(current, _FaultySums) else _FaultySums(current)
-    faulty_sums.deadlines_s[dask_worker.address] = time.monotonic() + limit_s
-    faulty_sums.spoilers[dask_worker.address] = spoil
+    faulty_sums.faults[dask_worker.address] = _Fault(dask_worker, spoil, time.monotonic() + limit_s)
     receipts.compute_sums = faulty_sums
 
 
 def extend_corruption(limit_s: float, dask_worker: Worker) -> None:
     """Let a worker's corruption last for ``limit_s`` more seconds."""
     faulty_sums = receipts.compute_sums
-    if isinstance(faulty_sums, _FaultySums) and dask_worker.address in faulty_sums.spoilers:
-        faulty_sums.deadlines_s[dask_worker.address] = time.monotonic() + limit_s
+    if isinstance(faulty_sums, _FaultySums) and dask_worker.address in faulty_sums.faults:
+        faulty_sums.faults[dask_worker.address].deadline_s = time.monotonic() + limit_s
 
 
 def end_corruption(dask_worker: Worker) -> None:
     """End a worker's corruption, if any, and remove the patch once no worker needs it."""
     faulty_sums = receipts.compute_sums
     if isinstance(faulty_sums, _FaultySums):
-        faulty_sums.spoilers.pop(dask_worker.address, None)
-        if not faulty_sums.spoilers:
+        faulty_sums.faults.pop(dask_worker.address, None)
+        if all(fault.worker.status == Status.closed for fault in faulty_sums.faults.values()):
             receipts.compute_sums = faulty_sums.compute_sums

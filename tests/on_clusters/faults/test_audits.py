@@ -216,6 +216,20 @@ def test_a_faulty_worker_is_caught_after_it_has_left(three, on_round):
 
 
 @slow
+def test_a_corruption_does_not_pass_to_the_next_worker_at_its_address(three):
+    faulty = address(three, "b")
+    options = {"nthreads": 1, "memory_limit": 0, "port": three.cluster.workers["b"].port}
+    with miscalculating(three, faulty):
+        three.retire_workers([faulty])
+        three.sync(three.cluster.workers["b"].finished)
+    three.cluster.worker_spec["heir"] = {"cls": Worker, "options": options}
+    three.cluster.sync(three.cluster._correct_state)
+    assert address(three, "heir") == faulty
+    model = fit("ridge", three, policy=EVERY_ANSWER)
+    assert list_accused(model) == []
+
+
+@slow
 @pytest.mark.parametrize("form", ["persisted", "in memory", "shuffled", "one chunk"])
 def test_blocks_of_any_origin_are_audited(three, form, small_blocks, split):
     X, y = make_data()

@@ -8,6 +8,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
+from distributed import Status
+
 from support.simulation.clock import Noise, VirtualClock
 
 if TYPE_CHECKING:
@@ -78,6 +80,8 @@ class Machine:
 
 class Process:
     """A worker process: a queue, one thread that works, and an event loop that answers."""
+
+    status = Status.running  # Processes die, but none is closed.
 
     def __init__(self, cluster: SimulatedCluster, machine: Machine) -> None:
         machine.n_processes += 1
