@@ -53,7 +53,7 @@ from dask_dml._data.values.origins import (
 )
 from dask_dml._math.matrix.categorical import CategoricalBlock, expand_codes
 from dask_dml._math.matrix.sampling import choose_rows, rank_rows
-from dask_dml._utils.compat.sklearn import enable_set_output, get_output_library
+from dask_dml._utils.compat.sklearn import get_output_library
 from dask_dml._utils.dask_ml_names import init_accepts_dask_ml_arguments
 from dask_dml._utils.objects import has_our_base, join_reprs, without_none
 from dask_dml._utils.pipelines import flatten_pipeline, is_identity
@@ -73,9 +73,7 @@ _SAMPLE_VALUES = 2**18
 
 
 @init_accepts_dask_ml_arguments
-class ColumnTransformer(
-    LazyTransformer, sklearn.compose.ColumnTransformer, auto_wrap_output_keys=None
-):
+class ColumnTransformer(LazyTransformer, sklearn.compose.ColumnTransformer):
     """Apply different transformers to different columns and concatenate their output.
 
     Parameters and attributes are the same as in `sklearn.compose.ColumnTransformer`. For Dask
@@ -407,9 +405,6 @@ class ColumnTransformer(
             transformers.append((name, fitted if _is_nested(unfitted) else unfitted, columns))
         state["transformers"] = transformers
         return state
-
-
-enable_set_output(ColumnTransformer)
 
 
 class _TransformerEntry(NamedTuple):

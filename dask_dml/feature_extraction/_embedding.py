@@ -18,14 +18,13 @@ from typing import Any, Self
 import numpy as np
 import pandas as pd
 from numpy.typing import NDArray
-from sklearn.base import BaseEstimator, ClassNamePrefixFeaturesOutMixin, TransformerMixin
+from sklearn.base import BaseEstimator, ClassNamePrefixFeaturesOutMixin
 from sklearn.utils.validation import check_is_fitted
 
-from dask_dml._data.inputs.set_output import in_container
+from dask_dml._data.inputs.set_output import RowTransformer
 from dask_dml._data.inputs.transformer_input import LazyInput
 from dask_dml._data.models.persistence import SavedWhole
 from dask_dml._utils.batches import iter_batches
-from dask_dml._utils.compat.sklearn import enable_set_output
 from dask_dml._utils.forks import freed_after_fork
 from dask_dml._utils.param_validation import (
     Count,
@@ -58,13 +57,7 @@ _BATCH_SIZE = 16
 
 
 @with_parameters
-class TextEmbedder(  # type: ignore[call-arg]
-    ClassNamePrefixFeaturesOutMixin,
-    TransformerMixin,
-    SavedWhole,
-    BaseEstimator,
-    auto_wrap_output_keys=None,
-):
+class TextEmbedder(ClassNamePrefixFeaturesOutMixin, RowTransformer, SavedWhole, BaseEstimator):
     """Turn text into sentence embeddings with a pretrained model.
 
     Texts with similar meanings get similar vectors, even if they have no word in common. A text's
@@ -149,14 +142,11 @@ class TextEmbedder(  # type: ignore[call-arg]
             input gives an array.
         """
         check_is_fitted(self)
-        embeddings = open_documents(X).transform(self)
-        is_table = len(getattr(X, "shape", ())) == 2
-        return in_container(embeddings, X if is_table else None, self)
+        return open_documents(X).transform(self)
 
-    def fit_transform(self, X: Any, y: object = None) -> Any:
-        """Load the model, and embed the texts; see `fit` and `transform`."""
-        # scikit-learn's own method would compute lazy data if `set_output` asks for frames.
-        return self.fit(X, y).transform(X)
+    def _get_template(self, X: object) -> object:
+        is_table = len(getattr(X, "shape", ())) == 2
+        return X if is_table else None
 
     def _transform_in_memory(self, documents: Sequence[str | bytes]) -> Vectors:
         return self._load().embed(documents, n_cores())
@@ -180,9 +170,6 @@ class TextEmbedder(  # type: ignore[call-arg]
 
     def _state(self) -> dict[str, Any]:
         return vars(self) | {"model": str(self.model)}
-
-
-enable_set_output(TextEmbedder)
 
 
 class EmbeddingModel:

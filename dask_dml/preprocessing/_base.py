@@ -52,7 +52,7 @@ import numpy as np
 import pandas as pd
 from numpy.typing import ArrayLike, DTypeLike, NDArray
 from scipy.sparse import issparse
-from sklearn.base import BaseEstimator, OneToOneFeatureMixin
+from sklearn.base import BaseEstimator, OneToOneFeatureMixin, TransformerMixin
 from sklearn.utils.metaestimators import available_if
 from sklearn.utils.validation import check_is_fitted, validate_data
 
@@ -81,7 +81,7 @@ from dask_dml._data.values.dtypes import float_type, type_of
 from dask_dml._data.values.plain_values import check_numeric, plain_decimals
 from dask_dml._math.matrix.categorical import CategoricalBlock, CodedMatrix
 from dask_dml._math.matrix.operations import as_csr, as_dense
-from dask_dml._utils.compat.sklearn import default_output, with_default_output
+from dask_dml._utils.compat.sklearn import default_output, enable_set_output, with_default_output
 from dask_dml._utils.compat.stdlib import ordering_catchers
 from dask_dml.errors import DataError
 from dask_dml.preprocessing._column_chunks import map_chunks, narrow
@@ -160,7 +160,10 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
     _decimals: dict[str, str] | None = None
 
     def __init_subclass__(cls, **options: object) -> None:
+        if issubclass(cls, TransformerMixin):
+            options["auto_wrap_output_keys"] = None
         super().__init_subclass__(**options)
+        enable_set_output(cls)
         for base in cls.__mro__[: cls.__mro__.index(LazyTransformer)]:
             if base.__module__.startswith("sklearn.") and "fit" in vars(base):
                 raise TypeError(

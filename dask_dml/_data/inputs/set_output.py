@@ -51,6 +51,10 @@ class RowTransformer(TransformerMixin, auto_wrap_output_keys=None):  # type: ign
         """Fit to the data, then transform it; see `fit` and `transform`."""
         return self.fit(X, y, **options).transform(X)
 
+    def _get_template(self, X: object) -> object:
+        """Return the input whose container type the output gets; see `in_container`."""
+        return X
+
     @property
     def _names_out(self) -> pd.Index[Any]:
         """Column names to use when the output is a DataFrame."""
@@ -76,7 +80,7 @@ def _wrap_output(method: Callable[..., Any]) -> Callable[..., Any]:
             record = get_record(output)
             output = output.as_result_of(get_given_as(X))
             attach_record(output, record)
-        return in_container(output, X, self)
+        return in_container(output, self._get_template(X), self)
 
     return call
 
