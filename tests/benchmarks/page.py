@@ -41,15 +41,15 @@ SECTIONS = {
     "Differential privacy": ("private-models", "private-rare-outcomes"),
     "Reading and encoding files": (
         "clicks", "months", "clicks-decoding", "clicks-files", "wide-table", "codecs",
-        "stored-tables", "stored-clicks",
+        "stored-tables", "stored-clicks", "clicks-csv", "files-growth",
     ),
     "Object storage": ("storage", "lakes"),
     "Encoding rules": ("encoding-tables", "encoding-ids", "encoding-rules"),
     "Date features": ("dates",),
     "Memory and large data": (
         "memory", "streaming", "wide-columns", "clicks-large-linear", "clicks-large-trees",
-        "clicks-identical-linear", "clicks-identical-trees", "workers-1gb", "workers-512mb",
-        "texts",
+        "clicks-identical-linear", "clicks-identical-trees", "workers-1gb", "workers-1gb-default",
+        "workers-512mb", "texts",
     ),
     "Gridded data": ("cube",),
     "A billion rows": ("billion",),

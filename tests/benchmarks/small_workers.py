@@ -5,9 +5,7 @@ Whether a worker dies depends on the order of its tasks, so each size gets sever
 
 from __future__ import annotations
 
-import json
-import subprocess
-import sys
+import os
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -16,11 +14,15 @@ from pathlib import Path
 import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
+from costs import PeakMemory
 from dask.utils import parse_bytes
+from distributed import Client
 from figures import Figure, Part, say
 from numpy.typing import NDArray
-from parquet import TARGET, make_clicks, temporary_folder
+from parquet import TARGET, make_clicks, measure_cpu_s, temporary_folder
 from stored_tables import count_bytes
+
+import dask_dml as dml
 
 N_RUNS = 5
 N_TREES = 5
@@ -50,40 +52,59 @@ def write_files(folder: Path, scale: float) -> None:
         pq.write_table(table, folder / f"{number:02}.parquet", row_group_size=GROUP_ROWS)
 
 
-def run_on_cluster(
-    source: Path, partition_size: str | None, memory_limit: str, n_threads: int
-) -> Outcome:
-    script = Path(__file__).with_name("small_workers_run.py")
-    with temporary_folder() as output:
-        arguments = [source, output, TARGET, N_TREES, memory_limit, n_threads]
-        arguments += [partition_size] if partition_size else []
-        report = json.loads(subprocess.check_output([sys.executable, script, *map(str, arguments)]))
+def run_steps(source: Path, output: Path, partition_size: str | None, n_trees: int | None) -> None:
+    table = dml.read_frame(source, partition_size=partition_size)
+    features = table.drop(columns=TARGET)
+    dml.ingest(table, output / "table.zarr", TARGET)
+    limits = {"max_iter": n_trees} if n_trees else {}
+    model = dml.tabular_pipeline("classifier", **limits).fit(features, table[TARGET])
+    say(f"  {model[-1].n_iter_} trees")
+    probabilities = model.predict_proba(features).to_frame(["no_click", "click"])
+    probabilities.to_parquet(output / "predictions")
+
+
+def run_on_cluster(steps: Callable[..., None], memory_limit: str, n_threads: int) -> Outcome:
+    options = {"threads_per_worker": n_threads, "memory_limit": memory_limit}
+    with (
+        temporary_folder() as output,
+        Client(n_workers=2, dashboard_address=":0", **options) as client,
+    ):
+        pids = set(client.run(os.getpid).values())
+        with PeakMemory(pids) as memory:
+            cpu_s = measure_cpu_s(steps, output)
+        n_lost = len(pids - set(client.run(os.getpid).values()))
         probabilities = pq.read_table(output / "predictions", columns=["click"])["click"]
-    say(f"  workers of {memory_limit}: {report}")
-    return Outcome(probabilities.to_numpy(), **report)
+    peak_bytes = max(memory.peak)
+    say(f"  {memory_limit}: {n_lost} lost, {peak_bytes / 1e6:.0f} MB, {cpu_s:.0f} CPU seconds")
+    return Outcome(probabilities.to_numpy(), n_lost, peak_bytes)
 
 
 def bench_small_workers(
-    memory_limit: str, n_threads: int, partition_size: str | None, scale: float
+    scale: float,
+    memory_limit: str,
+    n_threads: int,
+    partition_size: str | None = None,
+    n_trees: int | None = N_TREES,
+    n_runs: int = N_RUNS,
 ) -> Part:
     """Compare several runs on two small workers with one on workers of 8 GB."""
     with temporary_folder() as source:
         write_files(source, scale)
         n_bytes = count_bytes(source)
-        run = partial(run_on_cluster, source, partition_size)
-        expected = run("8 GB", n_threads=1).probabilities
-        outcomes = [run(memory_limit, n_threads) for _ in range(N_RUNS)]
+        steps = partial(run_steps, source, partition_size=partition_size, n_trees=n_trees)
+        expected = run_on_cluster(steps, "8 GB", n_threads=1).probabilities
+        outcomes = [run_on_cluster(steps, memory_limit, n_threads) for _ in range(n_runs)]
     n_lost = sum(outcome.n_lost for outcome in outcomes)
     peak_bytes = max(outcome.peak_bytes for outcome in outcomes)
     difference = max(float(np.abs(each.probabilities - expected).max()) for each in outcomes)
-    name = (
-        f"{n_bytes / 1e9:.1f} GB of Parquet on two workers of {memory_limit}, {n_threads} threads"
-    )
-    steps = f"`ingest`, `tabular_pipeline` with {N_TREES} trees, and predictions; {N_RUNS} runs"
+    pipeline = f"{n_trees} trees" if n_trees else "default pipeline"
+    workers = f"two workers of {memory_limit}, {n_threads} threads"
+    name = f"{n_bytes / 1e9:.1f} GB of Parquet on {workers}, {pipeline}"
+    method = f"`ingest`, `tabular_pipeline` and predictions; runs: {n_runs}"
     if partition_size:
-        steps += f"; partitions of {partition_size}"
+        method += f"; partitions of {partition_size}"
     figures = [
-        Figure(f"{name}, workers lost", n_lost, "", 0, steps),
+        Figure(f"{name}, workers lost", n_lost, "", 0, method),
         Figure(
             what=f"{name}, a worker's memory over its limit",
             value=peak_bytes / parse_bytes(memory_limit),
@@ -102,7 +123,11 @@ def bench_small_workers(
     return Part(figures)
 
 
+_ON_1_GB = partial(bench_small_workers, memory_limit="1 GB", n_threads=16)
 BENCHES: dict[str, Callable[[float], Part]] = {
-    "workers-1gb": partial(bench_small_workers, "1 GB", 16, None),
-    "workers-512mb": partial(bench_small_workers, "512 MB", 4, "16 MB"),
+    "workers-1gb": _ON_1_GB,
+    "workers-1gb-default": partial(_ON_1_GB, n_trees=None, n_runs=1),
+    "workers-512mb": partial(
+        bench_small_workers, memory_limit="512 MB", n_threads=4, partition_size="16 MB"
+    ),
 }
