@@ -28,6 +28,7 @@ from dask_dml._data.readers.csv_text import (
 )
 from dask_dml._data.readers.file_schema import CsvOptions
 from dask_dml._data.values.parse_text import MISSING_MARKS
+from dask_dml._utils.html.formats import format_count
 from dask_dml._utils.objects import shorten_text, without_none
 from dask_dml.errors import IngestError
 
@@ -311,8 +312,8 @@ def _check_lines_above(
     are_most_rows = len(above) >= len(table) and (is_regular or len(table) == 1)
     if are_most_rows or len(above) > _MAX_SKIPPED_ROWS:
         raise IngestError(
-            f"{url} has {len(above):,} lines that may be a table, and then a wider one, "
-            f"{shorten_text(', '.join(first))!r}: remove what is below the table, or pass "
+            f"{url} has {format_count(len(above), 'line')} that may be a table, and then a wider "
+            f"one, {shorten_text(', '.join(first))!r}: remove what is below the table, or pass "
             "skiprows=... for lines above it, or another sep=..."
         )
     lacks_one_name = len(last) == len(first) - 1 and not is_header and not _are_labels([first])
