@@ -50,6 +50,7 @@ _MAX_WORDS = 50
 # we must not suggest treating them as missing values.
 _RANGE = re.compile(r"[<>≤≥]|(?i:under|over|up to|less than|more than) \d|\d[\d.,]*([-–].|[+ ])")
 _CODE = re.compile(r"\d+[A-Za-z]+|[A-Za-z]+[ -]?\d+")  # such as 85123A or PC 17599
+_LAST_ASCII = 127
 _ACCENTS = "[\u0300-\u036f\u3099\u309a]"
 _PLAIN_NUMBER = re.compile(r"-?[\d.]+([eE][-+]?\d+)?")
 # For each `ColumnType.kind`, the type that Arrow parses a plain column as.
@@ -470,17 +471,22 @@ def summarize_column(text: pa.ChunkedArray, missing: frozenset[str]) -> TextSumm
     return summary
 
 
+def _find_lowest_byte(text: pa.Array | pa.ChunkedArray) -> int:
+    """Return the lowest byte in the strings' buffers. Those beyond ASCII count as negative."""
+    buffers = (chunk.buffers()[-1] or b"" for chunk in getattr(text, "chunks", [text]))
+    lowest = (np.frombuffer(data, np.int8).min(initial=_LAST_ASCII) for data in buffers)
+    return int(min(lowest, default=_LAST_ASCII))
+
+
 def _strip(text: pa.Array | pa.ChunkedArray) -> pa.Array | pa.ChunkedArray:
     """Remove surrounding whitespace. Most columns have none, and are not copied."""
-    # As signed numbers, the bytes of all characters beyond ASCII are negative.
-    buffers = (chunk.buffers()[-1] or b"" for chunk in getattr(text, "chunks", [text]))
-    may_have_spaces = any((np.frombuffer(data, np.int8) <= ord(" ")).any() for data in buffers)
+    may_have_spaces = _find_lowest_byte(text) <= ord(" ")
     return pc.utf8_trim_whitespace(text) if may_have_spaces else text
 
 
 def _compose_accents(text: pa.Array) -> pa.Array:
     """Join letters and the accents that macOS stores apart, so that equal words are equal."""
-    is_ascii = pc.all(pc.string_is_ascii(text), min_count=0).as_py()
+    is_ascii = _find_lowest_byte(text) >= 0
     if is_ascii or not pc.any(pc.match_substring_regex(text, _ACCENTS)).as_py():
         return text
     # Arrow's `utf8_normalize` would also replace symbols and some Chinese characters.
