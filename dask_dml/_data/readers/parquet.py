@@ -33,6 +33,7 @@ from dask_dml._data.readers.file_schema import ColumnType, convert_column, uniqu
 from dask_dml._data.values.factorized import factorize_dictionaries
 from dask_dml._data.values.filters import RowFilter
 from dask_dml._data.values.notation import ATTRIBUTE
+from dask_dml._utils.objects import group_by
 from dask_dml._utils.resources import release_arrow_memory
 from dask_dml.errors import IngestError
 
@@ -46,6 +47,7 @@ _MEMORY_FACTOR = 4
 # A large row group is fetched and decoded in batches of these sizes.
 _STREAMED_BYTES = 2**22
 _BATCH_ROWS = 2**16
+_MAX_BAND_COLUMNS = 16  # that are decoded together, each with a buffer of its own
 _UNNAMED_INDEX = re.compile(r"__index_level_\d+__|__null_dask_index__")
 # Arrow does not unify these types with the others for the same values.
 _PLAIN_TYPES = {pa.string_view(): pa.large_string(), pa.binary_view(): pa.large_binary()}
@@ -394,28 +396,38 @@ def read_stored(
 def _read_piece(
     reader: pq.ParquetFile, part: ParquetPart, names: Sequence[str], cache: DecodedParts
 ) -> dict[str, pa.ChunkedArray]:
-    """Read a piece of a large row group, one column at a time.
+    """Read a piece of a large row group, one band of columns at a time.
 
-    The task of each piece begins with another column, so that they share the decoding.
+    The task of each piece begins with another band, so that they share the decoding.
     """
     (group,) = part.row_groups
-    first = part.piece * part.piece_rows * len(names) // reader.metadata.row_group(group).num_rows
+    bands = _cut_bands(reader.schema_arrow, names, part.piece_rows)
+    first = part.piece * part.piece_rows * len(bands) // reader.metadata.row_group(group).num_rows
     columns = {}
-    for name in [*names[first:], *names[:first]]:
-        key = name_part(part.file, group, name, part.piece_rows)
+    for band in [*bands[first:], *bands[:first]]:
+        key = name_part(part.file, group, band, part.piece_rows)
         with cache.decoding(key):
             own = cache.get(f"{key}-{part.piece}")
             if own is None:
                 batches = reader.iter_batches(
-                    min(_BATCH_ROWS, part.piece_rows), [group], [name], use_threads=False
+                    min(_BATCH_ROWS, part.piece_rows), [group], band, use_threads=False
                 )
                 for number, piece in enumerate(_join_batches(batches, part.piece_rows)):
                     own = piece if number == part.piece else own
                     if not cache.put(f"{key}-{number}", piece) and own is not None:
                         break
         assert own is not None
-        columns[name] = own[name]
+        columns |= {name: own[name] for name in band}
     return {name: columns[name] for name in names}
+
+
+def _cut_bands(stored: pa.Schema, names: Sequence[str], piece_rows: int) -> list[list[str]]:
+    """Group the columns that are cached together, lest a wide table's files be many and tiny.
+
+    The cuts do not depend on ``names``, so reads of nearly the same columns share most bands.
+    """
+    width = min(max(_BATCH_ROWS // piece_rows, 1), _MAX_BAND_COLUMNS)
+    return list(group_by(names, lambda name: stored.get_field_index(name) // width).values())
 
 
 def _join_batches(batches: Iterable[pa.RecordBatch], n_rows: int) -> Iterator[pa.Table]:

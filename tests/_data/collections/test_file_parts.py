@@ -133,8 +133,21 @@ def test_a_row_group_is_decoded_once_for_all_of_its_pieces(tmp_path, monkeypatch
     decode = pq.ParquetFile.iter_batches
     with patch.object(pq.ParquetFile, "iter_batches", autospec=True, side_effect=decode) as decoder:
         frame.compute()
-    assert decoder.call_count == len(frame.columns)
+    decoded = [name for call in decoder.call_args_list for name in call.args[-1]]
+    assert sorted(decoded) == sorted(frame.columns)
     wait_until(lambda: not any((tmp_path / "cache").iterdir()), "the parts are removed")
+
+
+def test_the_pieces_of_a_wide_row_group_are_cached_in_few_files(tmp_path):
+    rows = pd.DataFrame(np.random.default_rng(0).random((500, 100))).add_prefix("x")
+    rows.to_parquet(tmp_path / "a.parquet")
+    with dask.config.set({"dml.cache.directory": tmp_path / "cache"}):
+        frame = dml.read_frame(tmp_path / "a.parquet", partition_size="100 kB")
+    pd.testing.assert_frame_equal(frame.compute(), rows)
+    n_files = len(list((tmp_path / "cache").glob("*/*")))
+    assert 1 < frame.npartitions < n_files < frame.npartitions * rows.shape[1] / 10
+    some = ["x99", "x3", "x40", "x4"]
+    pd.testing.assert_frame_equal(frame[some].compute(), rows[some])
 
 
 def test_an_enum_is_text(tmp_path):
