@@ -403,7 +403,7 @@ def _read_piece(
     (group,) = part.row_groups
     bands = _cut_bands(reader.schema_arrow, names, part.piece_rows)
     first = part.piece * part.piece_rows * len(bands) // reader.metadata.row_group(group).num_rows
-    columns = {}
+    columns: dict[str, pa.ChunkedArray] = {}
     for band in [*bands[first:], *bands[:first]]:
         key = name_part(part.file, group, band, part.piece_rows)
         with cache.decoding(key):
