@@ -160,11 +160,12 @@ class LazyTransformer(FitsNearWorkers, SavedWhole, BaseEstimator):
     _decimals: dict[str, str] | None = None
 
     def __init_subclass__(cls, **options: object) -> None:
-        if issubclass(cls, TransformerMixin):
+        position = cls.__mro__.index(LazyTransformer)
+        if TransformerMixin in cls.__mro__[position:]:
             options["auto_wrap_output_keys"] = None
         super().__init_subclass__(**options)
         enable_set_output(cls)
-        for base in cls.__mro__[: cls.__mro__.index(LazyTransformer)]:
+        for base in cls.__mro__[:position]:
             if base.__module__.startswith("sklearn.") and "fit" in vars(base):
                 raise TypeError(
                     f"{cls.__name__} lists scikit-learn's {base.__name__} first, whose fit would "
