@@ -48,7 +48,7 @@ class Cost(NamedTuple):
     peak_bytes: int
 
 
-# The smaller table of each pair. Those whose memory counts are large enough to fill all buffers.
+# The smaller table of each pair.
 SHAPES = {
     "rows": Shape(rows=2_000_000, columns=20, files=1),
     "columns": Shape(rows=50_000, columns=100, files=1),

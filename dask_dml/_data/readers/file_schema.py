@@ -471,22 +471,22 @@ def summarize_column(text: pa.ChunkedArray, missing: frozenset[str]) -> TextSumm
     return summary
 
 
-def _find_lowest_byte(text: pa.Array | pa.ChunkedArray) -> int:
-    """Return the lowest byte in the strings' buffers. Those beyond ASCII count as negative."""
+def _min_signed_byte(text: pa.Array | pa.ChunkedArray) -> int:
+    """Return the minimum byte in the strings' buffers. Those beyond ASCII count as negative."""
     buffers = (chunk.buffers()[-1] or b"" for chunk in getattr(text, "chunks", [text]))
-    lowest = (np.frombuffer(data, np.int8).min(initial=_LAST_ASCII) for data in buffers)
-    return int(min(lowest, default=_LAST_ASCII))
+    minima = (np.frombuffer(data, np.int8).min(initial=_LAST_ASCII) for data in buffers)
+    return int(min(minima, default=_LAST_ASCII))
 
 
 def _strip(text: pa.Array | pa.ChunkedArray) -> pa.Array | pa.ChunkedArray:
     """Remove surrounding whitespace. Most columns have none, and are not copied."""
-    may_have_spaces = _find_lowest_byte(text) <= ord(" ")
+    may_have_spaces = _min_signed_byte(text) <= ord(" ")
     return pc.utf8_trim_whitespace(text) if may_have_spaces else text
 
 
 def _compose_accents(text: pa.Array) -> pa.Array:
     """Join letters and the accents that macOS stores apart, so that equal words are equal."""
-    is_ascii = _find_lowest_byte(text) >= 0
+    is_ascii = _min_signed_byte(text) >= 0
     if is_ascii or not pc.any(pc.match_substring_regex(text, _ACCENTS)).as_py():
         return text
     # Arrow's `utf8_normalize` would also replace symbols and some Chinese characters.

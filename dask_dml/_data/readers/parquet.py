@@ -375,7 +375,9 @@ def read_stored(
         stored = reader.schema_arrow
         names = [name for name in stored.names if name in columns and name not in file.logged]
         if part.piece_rows:
-            arrays = _read_piece(reader, part, names, cache)
+            bands = _cut_bands(stored, names, part.piece_rows)
+            columns_by_name = _read_piece(reader, part, bands, cache)
+            arrays = {name: columns_by_name[name] for name in names}
         else:
             table = reader.read_row_groups(part.row_groups, names, use_threads=False)
             arrays = dict(zip(table.column_names, table.columns, strict=True))
@@ -394,14 +396,13 @@ def read_stored(
 
 
 def _read_piece(
-    reader: pq.ParquetFile, part: ParquetPart, names: Sequence[str], cache: DecodedParts
+    reader: pq.ParquetFile, part: ParquetPart, bands: Sequence[list[str]], cache: DecodedParts
 ) -> dict[str, pa.ChunkedArray]:
     """Read a piece of a large row group, one band of columns at a time.
 
     The task of each piece begins with another band, so that they share the decoding.
     """
     (group,) = part.row_groups
-    bands = _cut_bands(reader.schema_arrow, names, part.piece_rows)
     first = part.piece * part.piece_rows * len(bands) // reader.metadata.row_group(group).num_rows
     columns: dict[str, pa.ChunkedArray] = {}
     for band in [*bands[first:], *bands[:first]]:
@@ -418,7 +419,7 @@ def _read_piece(
                         break
         assert own is not None
         columns |= {name: own[name] for name in band}
-    return {name: columns[name] for name in names}
+    return columns
 
 
 def _cut_bands(stored: pa.Schema, names: Sequence[str], piece_rows: int) -> list[list[str]]:
